@@ -31,13 +31,17 @@
 //!
 //! A dead letter can block its key, which it does simply by staying in the queue. There is no separate flag.
 //!
-//! # The lockout
+//! # Processes of schema version 3
 //!
-//! A process of schema version 3 rejects version 4 when it starts, but may never read the version again. It would run
-//! messages without updating their notes. So from the first write of a lane or notes until the group is empty,
-//! `inbox:running` has the entry `lockout` with the score 0, and `inbox:pending:lockout:GROUP` is a string. The old
-//! dequeue reads that key as a hash, and fails before it writes anything. The old scripts that store or retry messages
-//! are not stopped, and do not know about lanes, so operators must still stop old processes first.
+//! A process of schema version 3 rejects version 4 when it starts, but may never read the version again.
+//!
+//! Its scripts know no lanes, and find a message's sorted set by the hash's `state` field. That field therefore always
+//! names the set, such as `lane:4:high`, and the `lane` field only says where the message waits next. The old scripts
+//! can then enqueue, finish, retry and cancel messages. An old retry puts a dead letter in the default lane's set.
+//!
+//! The old consumer would run messages without updating their notes. So from the first write of a lane or notes until
+//! the group is empty, `inbox:running` has the entry `lockout` with the score 0, and `inbox:pending:lockout:GROUP` is a
+//! string. The old dequeue reads that key as a hash, and fails before it writes anything.
 
 pub(crate) mod confirm;
 mod enqueue;
@@ -46,20 +50,21 @@ mod message;
 pub(crate) mod operators;
 mod outcome;
 mod replace;
+mod settle;
 
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use inbox_core::{
     Acquired, ConsumerGroup, Delivery, Error, ErrorKind, InFlight, Key, Lease, Message, MessageId, PendingMessage,
-    PendingState, Result, Take, Taken, Update, from_ticks,
+    PendingState, Result, Take, Taken, Update,
 };
 use redis::{FromRedisValue, cmd};
 
 use self::message::{Fields, micros};
 use crate::claim::MAX_CLAIMS;
 use crate::connection::{Connection, Database, Purpose};
-use crate::schema::record::{self, MICROSECOND};
+use crate::schema::record;
 use crate::schema::{ScriptCall, lua};
 use crate::transaction::{Guards, RedisTx};
 
@@ -138,48 +143,6 @@ impl PendingStore {
         })
     }
 
-    pub(crate) async fn settle(
-        &self,
-        tx: &mut RedisTx,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-    ) -> Result<Vec<Option<PendingState>>> {
-        if leases.is_empty() {
-            return Ok(Vec::new());
-        }
-        let find = self.db.script(lua!("find_leased"), group);
-        let (now, found): (i64, Vec<(Option<String>, Fields)>) = self.watch(tx, group, leases, find).await?;
-        let now = from_ticks(now, MICROSECOND).unwrap_or(UNIX_EPOCH);
-        let mut settle = self.db.script(lua!("settle"), group);
-        let mut undos = Vec::new();
-        let mut states = Vec::with_capacity(leases.len());
-        for (record, fields) in found {
-            let pending = message::read_if_found(group, &fields)?;
-            states.push(pending.as_ref().map(|pending| pending.state));
-            let Some(pending) = pending else { continue };
-            tx.pending.insert(pending.key(), None);
-            let mut new_record = String::new();
-            // Redis cannot roll back. If one of the handler's commands fails in the commit, the pending message is
-            // still deleted, so prepare a script call (`undo`) that restores it.
-            //
-            // Only a `Running` message needs this, because it was already acked at the broker and would be lost. A
-            // `Leased` message is still at the broker, which redelivers it. The failed commit's record is marked as
-            // unfinished, so that redelivery is not taken for a duplicate.
-            if pending.state == PendingState::Running {
-                new_record.extend(record.map(|record| record::with_time(&record, now)));
-                let undo = self.db.script_for(lua!("undo_settle"), &pending.key());
-                let undo = undo.arg((&new_record, PendingMessage::EFFECTS_NOTE));
-                let undo = message::write(undo, &pending, Duration::ZERO, Some(pending.created_at));
-                undos.push((pending.key(), undo));
-            }
-            settle = settle.arg((pending.message.id.to_string(), new_record));
-        }
-        if states.iter().any(Option::is_some) {
-            tx.change(settle.with_text(), undos);
-        }
-        Ok(states)
-    }
-
     pub(crate) async fn mark_processed(&self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<()> {
         let ids: Vec<MessageId> = deliveries.iter().map(Delivery::id).collect();
         let mark = self.db.script(lua!("mark_processed"), group);
@@ -217,7 +180,7 @@ impl PendingStore {
         for chunk in updates.chunks(MAX_CLAIMS) {
             let ids: Vec<MessageId> = chunk.iter().map(|update| update.id).collect();
             self.guards.finish_undos(group, &ids).await?;
-            let call = self.db.script(lua!("drain", "update"), group);
+            let call = self.db.script(lua!("drain", "unfinished", "update"), group);
             let call = chunk
                 .iter()
                 .fold(call.arg(PendingMessage::EFFECTS_NOTE), message::write_update);

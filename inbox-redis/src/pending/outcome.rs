@@ -17,6 +17,6 @@ impl PendingStore {
         write.arg((include_str!("lua/outcome.lua"), 3));
         write.arg((keys.record(group, id), keys.answer(key), keys.pending(group, id)));
         write.arg(outcome).arg(self.db.retention_millis(group));
-        tx.change(write, Vec::new());
+        tx.change_before_settle(key, write, Vec::new());
     }
 }

@@ -39,7 +39,7 @@ impl PendingStore {
             self.check_size(&parked).await?;
             self.park_at_commit(tx, &parked);
         } else if previous.is_some() {
-            let delete = self.db.script_for(lua!("settle"), key).arg("");
+            let delete = self.db.script_for(lua!("delete"), key);
             tx.change(delete.with_text(), Vec::new());
             tx.pending.insert(key.clone(), None);
         } else {

@@ -72,7 +72,8 @@ pub(crate) async fn commit(mut tx: RedisTx) -> Result<()> {
         return Err(Error::new(ErrorKind::Store, message).with_possible_effects());
     }
     if let Some(watch) = marked {
-        let unmarked: Result<()> = Box::pin(tx.connection.run(&watch.unmark(), "mark messages as processed")).await;
+        let unmark = watch.unmark(&tx);
+        let unmarked: Result<()> = Box::pin(tx.connection.send(&unmark, "mark messages as processed")).await;
         unmarked.map_err(|error| outcome_unknown("the commit's records may still be marked as unfinished", error))?;
         tx.connection.unbind();
     }

@@ -1,15 +1,19 @@
 //! [`ErrorWatch`], which marks a commit's records as unfinished inside its own `EXEC` if a command fails.
 
 use inbox_core::Key;
-use redis::{Cmd, cmd};
+use redis::{Cmd, Pipeline, cmd};
 
 use super::RedisTx;
+use crate::connection::pipeline;
+use crate::schema::ScriptCall;
 
 /// Two scripts that enclose the commands of a commit, and compare the server's error counts.
 ///
 /// Only the client sees the replies of an `EXEC`. If it exits or loses its connection first, it cannot undo a failed
 /// commit, and the messages would count as processed. No other client runs during an `EXEC`, so a changed count belongs
-/// to this commit. The scripts do nothing without `INFO`.
+/// to this commit. `settle.lua` makes the same comparison for dequeued messages.
+///
+/// The scripts do nothing without `INFO`, so a service starts without it only if it accepts that risk.
 pub(super) struct ErrorWatch {
     scratch: String,
     /// The keys of the claimed messages' records, followed by the keys of `answers`.
@@ -39,6 +43,10 @@ impl ErrorWatch {
         let records = tx.records.iter().map(|record| &record.key);
         let mut keys: Vec<String> = records.filter(is_claimed).cloned().collect();
         keys.extend(answers.iter().map(|answer| names.answer(&answer.key)));
+        if keys.is_empty() && tx.changes.iter().any(|change| change.finish.is_some()) {
+            // Only `settle.lua` needs the counts, but the scripts must still declare a key in the store's hash slot.
+            keys.push(names.absent.clone());
+        }
         (!keys.is_empty()).then(|| Self {
             scratch: names.probe.clone(),
             keys,
@@ -62,14 +70,15 @@ impl ErrorWatch {
         end
     }
 
-    /// Returns the command that reverts [`end`](Self::end). The counts also include errors that a handler's script has
-    /// caught.
-    pub(super) fn unmark(&self) -> Cmd {
+    /// Returns the commands that complete a commit which was marked although no command has failed. The counts also
+    /// include errors that a handler's script has caught.
+    pub(super) fn unmark(&self, tx: &RedisTx) -> Pipeline {
         let mut unmark = eval(include_str!("lua/unmark.lua"), &self.keys);
         for answer in &self.answers {
             unmark.arg(&answer.previous).arg(&answer.new);
         }
-        unmark
+        let finishes = tx.changes.iter().filter_map(|change| change.finish.as_ref());
+        pipeline(finishes.map(ScriptCall::with_text).chain([unmark]))
     }
 }
 

@@ -91,6 +91,23 @@ struct Change {
     /// Per-message script calls that revert `command` if another command in the commit fails. The commit appends its
     /// error as the last argument.
     undos: Vec<(Key, ScriptCall)>,
+    /// Set if `command` settles dequeued messages. If the [error watch](error_watch) reports a failure, that command
+    /// makes them dead letters. This call deletes them if no command has failed after all.
+    finish: Option<ScriptCall>,
+}
+
+impl Change {
+    const fn new(command: Cmd, undos: Vec<(Key, ScriptCall)>) -> Self {
+        Self {
+            command,
+            undos,
+            finish: None,
+        }
+    }
+
+    fn settles(&self, key: &Key) -> bool {
+        self.finish.is_some() && self.undos.iter().any(|(settled, _)| settled == key)
+    }
 }
 
 impl RedisTx {
@@ -122,7 +139,22 @@ impl RedisTx {
     /// Queues one of the inbox's own commands for the commit. `undos` has the script calls that revert the command, one
     /// per affected message. They run if another command in the commit fails.
     pub(crate) fn change(&mut self, command: Cmd, undos: Vec<(Key, ScriptCall)>) {
-        self.changes.push(Change { command, undos });
+        self.changes.push(Change::new(command, undos));
+    }
+
+    /// Queues the command that deletes leased messages. `undos` and `finish` cover those that were dequeued.
+    pub(crate) fn settle(&mut self, command: Cmd, undos: Vec<(Key, ScriptCall)>, finish: ScriptCall) {
+        let finish = (!undos.is_empty()).then_some(finish);
+        self.changes.push(Change { command, undos, finish });
+    }
+
+    /// Queues a command that writes a message's answer. It runs before the message is settled, so that settling can
+    /// withdraw the answer if a command has failed.
+    pub(crate) fn change_before_settle(&mut self, key: &Key, command: Cmd, undos: Vec<(Key, ScriptCall)>) {
+        // Search from the end, because earlier answers collect in front of the settle.
+        let settle = self.changes.iter().rposition(|change| change.settles(key));
+        let position = settle.unwrap_or(self.changes.len());
+        self.changes.insert(position, Change::new(command, undos));
     }
 
     /// Returns whether the commit stores this message as pending.
@@ -153,7 +185,7 @@ impl RedisTx {
         }
         self.replaced_answers.retain(|earlier| earlier.key != *key);
         self.replaced_answers.extend(replaced);
-        self.change(set, undos);
+        self.change_before_settle(key, set, undos);
         Ok(())
     }
 

@@ -41,6 +41,7 @@ pub(crate) async fn check(guards: &Guards, setup: &Setup, risks: AcceptedRisks) 
             remedy_for_command(error.kind()),
         ),
     }
+    durability::check_error_counts(db, risks, &mut health).await?;
     if let Some(wait_for) = guards.wait_for {
         check_wait_command(db, wait_for, &mut health).await?;
     }

@@ -8,10 +8,34 @@ use crate::connection::{Database, unsafe_policy};
 use crate::transaction::{Guards, WaitFor};
 
 pub(crate) async fn check(guards: &Guards, risks: AcceptedRisks, health: &mut Health) -> Result<()> {
-    match read_info(&guards.db).await? {
-        Some(info) => report(guards, &info, risks, health).await,
-        None => Ok(()),
+    if let Some(info) = read_info(&guards.db).await? {
+        report(guards, &info, risks, health).await?;
     }
+    check_error_counts(&guards.db, risks, health).await
+}
+
+/// Reports a server on which a commit cannot detect that one of its commands has failed.
+pub(super) async fn check_error_counts(db: &Database, risks: AcceptedRisks, health: &mut Health) -> Result<()> {
+    let script = cmd("EVAL").arg((include_str!("lua/error_counts.lua"), 0)).take();
+    let reason: Option<String> = match db.run(&script, "read the server's error counts").await {
+        // Other checks report a server that runs no scripts.
+        Err(error) if !error.is_retryable() => None,
+        reason => reason?,
+    };
+    let (cause, remedy) = match reason.as_deref() {
+        None => return Ok(()),
+        Some("denied") => ("the INFO permission is missing", "add `+info` to the user's ACL rules"),
+        Some("disabled") => ("the server has stopped counting errors", "run `CONFIG RESETSTAT`"),
+        Some(_) => (
+            "the server does not give scripts INFO errorstats",
+            "use a server that does, such as Redis or Valkey with the INFO command enabled",
+        ),
+    };
+    let problem = format!(
+        "{cause}: if a handler's command fails and the commit's reply is lost, the message counts as processed"
+    );
+    risks.report(health, Risk::NonAtomicCommit, &problem, remedy);
+    Ok(())
 }
 
 /// Fails if the server would evict records once they have a TTL.

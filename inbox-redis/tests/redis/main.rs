@@ -7,6 +7,7 @@ mod commit;
 mod conformance;
 mod connection;
 mod consumer;
+mod dequeued;
 mod enqueue;
 mod eviction;
 mod growth;
@@ -30,6 +31,7 @@ mod startup;
 mod tls;
 mod unsafe_settings;
 mod upkeep;
+mod version_3;
 
 use std::sync::atomic::AtomicI64;
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use inbox_consumer::{Consumer, MemoryBroker};
-use inbox_core::{BoxError, ErrorKind, Inbox, Pending, Result, Transactions};
+use inbox_core::{BoxError, ErrorKind, Inbox, Pending, Result, Risk, Transactions};
 use inbox_redis::redis::cmd;
 use inbox_redis::{Builder, RedisInbox};
 use inbox_test_servers::{Fault, Redis};
@@ -55,10 +55,10 @@ async fn check_reads_the_group_while_it_waits_for_the_store() {
 }
 
 /// Returns an inbox whose scripts are changed on their way.
-async fn with_changed_scripts(server: &Redis, from: &str, to: &str) -> Inbox<RedisInbox> {
+async fn with_changed_scripts(builder: Builder, server: &Redis, from: &str, to: &str) -> Inbox<RedisInbox> {
     let (proxy, url) = proxy_before(&server.url());
     proxy.rewrite_statement(from, to);
-    Inbox::new(RedisInbox::connect(url).await.unwrap(), "group").unwrap()
+    Inbox::new(builder.connect(url).await.unwrap(), "group").unwrap()
 }
 
 async fn consume_one(inbox: &Inbox<RedisInbox>) -> Result<()> {
@@ -72,7 +72,12 @@ async fn consume_one(inbox: &Inbox<RedisInbox>) -> Result<()> {
 #[tokio::test]
 async fn server_that_forbids_info_in_scripts_is_blamed_instead_of_the_user() {
     let server = Redis::start(&Redis::DURABLE);
-    let inbox = with_changed_scripts(&server, "redis.pcall('INFO'", "redis.pcall('AUTH'").await;
+    let (from, to) = ("redis.pcall('INFO'", "redis.pcall('AUTH'");
+    let inbox = with_changed_scripts(RedisInbox::builder(), &server, from, to).await;
+    assert_eq!(consume_one(&inbox).await.unwrap_err().kind(), ErrorKind::UnsafeServer);
+
+    let accepting = RedisInbox::builder().accept_risk(Risk::NonAtomicCommit);
+    let inbox = with_changed_scripts(accepting, &server, from, to).await;
     let health = inbox.check().await.unwrap();
     assert!(health.is_healthy(), "{health}");
     for text in [health.to_string(), inbox.pause().await.unwrap_err().to_string()] {
@@ -98,7 +103,7 @@ async fn check_fails_where_restricted_scripts_keep_consumers_from_starting() {
         (&*long_comment, ONLY_DECLARED_KEYS, "undeclared key"),
         ("redis.call('TIME')", "redis.call('SAVE')", "not allowed from script"),
     ] {
-        let inbox = with_changed_scripts(&server, from, to).await;
+        let inbox = with_changed_scripts(RedisInbox::builder(), &server, from, to).await;
         let health = inbox.check().await.unwrap();
         assert!(!health.is_healthy(), "{health}");
         for text in [health.to_string(), consume_one(&inbox).await.unwrap_err().to_string()] {

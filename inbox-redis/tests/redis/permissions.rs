@@ -7,7 +7,7 @@ use futures_util::{StreamExt, stream};
 use inbox_consumer::{Consumer, MemoryBroker};
 use inbox_core::{
     BoxError, Checkpoints, Delivery, ErrorKind, Inbox, Message, Outcome, Pending, PendingMessage, PendingState, Purge,
-    Transactions, Upkeep,
+    Risk, Transactions, Upkeep,
 };
 use inbox_redis::redis::cmd;
 use inbox_redis::{RedisInbox, RedisTx};
@@ -46,6 +46,7 @@ const KEYS: [&str; 17] = [
 /// A user whose name is also the prefix of an inbox.
 struct User {
     database: Database,
+    url: String,
     inbox: Inbox<RedisInbox>,
 }
 
@@ -58,9 +59,9 @@ impl User {
             .await;
         let url = server.url().replace("//", &format!("//{name}:secret@"));
         let patient = RedisInbox::builder().timeout(Duration::from_secs(60));
-        let store = patient.prefix(name).connect(url).await.unwrap();
+        let store = patient.prefix(name).connect(url.as_str()).await.unwrap();
         let inbox = Inbox::new(store, "group").unwrap();
-        Self { database, inbox }
+        Self { database, url, inbox }
     }
 
     /// Changes the user's rules. `~` stands for the inbox's prefix.
@@ -107,7 +108,7 @@ async fn least_permissions_that_check_accepts_are_enough() {
     let server = Redis::start(&Redis::DURABLE);
     let user = User::new(&server).await;
     let commands = COMMANDS.replace(' ', " +");
-    let rules = format!("resetkeys ~* -@all +{commands} +discard +hstrlen +smembers +scan +incrby");
+    let rules = format!("resetkeys ~* -@all +{commands} +discard +hstrlen +smembers +info +scan +incrby");
     user.change(&rules).await;
     let inbox = &user.inbox;
     let health = inbox.check().await.unwrap();
@@ -137,7 +138,6 @@ async fn least_permissions_that_check_accepts_are_enough() {
     let taken = inbox.store().take_batch(inbox.group(), &from_lane("high")).await;
     assert_eq!(taken.unwrap().messages.len(), 1);
 
-    user.change("+info").await;
     let (store, group) = (inbox.store(), inbox.group());
     for text in [Some("1"), None] {
         let read = store.read_checkpoints(group, "").await.unwrap();
@@ -149,7 +149,8 @@ async fn least_permissions_that_check_accepts_are_enough() {
 async fn user_who_may_not_use_checkpoints_is_warned_and_works_without_them() {
     let server = Redis::start(&Redis::DURABLE);
     let user = User::new(&server).await;
-    let (inbox, old_keys) = (&user.inbox, KEYS.join(" ~"));
+    let accepting = RedisInbox::builder().accept_risk(Risk::NonAtomicCommit);
+    let (inbox, old_keys) = (&user.database.inbox_with(accepting, &user.url).await, KEYS.join(" ~"));
     let without_keys = format!("resetkeys ~effect:* ~extended:* ~check ~{old_keys}");
     for rules in ["-info", &without_keys] {
         user.change(rules).await;

@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use inbox_core::{
     Acquired, BoxError, Delivery, ErrorKind, Fingerprint, Inbox, InboxStore, MessageId, Outcome, Pending, PendingState,
-    SchemaVersion, SetupProgress, Take, Transactions, Update, Upkeep,
+    SchemaVersion, SetupProgress, Take, Transactions, Upkeep,
 };
 use inbox_redis::RedisInbox;
 use inbox_redis::redis::{Value, cmd};
@@ -13,7 +13,6 @@ use inbox_test_servers::Redis;
 use inbox_test_support::OneMessage;
 use tokio::sync::Notify;
 
-use crate::lanes::park;
 use crate::{Database, id};
 
 const V1: &str = include_str!("../fixtures/v1.txt");
@@ -280,41 +279,6 @@ async fn version_3_needs_setup_which_changes_only_the_version() {
         assert_eq!(server.run("HGET inbox:schema version"), "4");
         assert_eq!(dump().await, before);
         assert!(is_duplicate(&inbox, id("done")).await);
-    }
-}
-
-#[tokio::test]
-async fn dequeue_of_version_3_fails_while_the_group_may_have_lanes_or_notes() {
-    let database = Database::new().await;
-    let (inbox, store, group) = (&database.inbox, database.inbox.store(), database.inbox.group());
-    let old_take = async || {
-        let mut take = cmd("EVAL");
-        take.arg((
-            include_str!("../fixtures/dff5c02e-take.lua"),
-            0,
-            &database.prefix,
-            "group",
-            60_000,
-        ));
-        take.arg((10, 1, 0, 1_000, 0));
-        let taken = take.query_async::<Vec<Value>>(&mut database.connection.clone()).await;
-        taken
-            .map(|taken| taken.len())
-            .map_err(|error| error.code().map(String::from))
-    };
-    for (name, lane, notes) in [("a", "high", ""), ("b", "", "{}")] {
-        park(inbox, &[(name, "", None)]).await;
-        assert_eq!(old_take().await, Ok(1));
-        let lease = store.take(group, 1, MINUTE).await.unwrap()[0].message.lease();
-        let update = Update::release(lease).lane(lane).notes(notes);
-        assert!(store.update_one(group, update).await.unwrap());
-
-        let before = inbox.find_pending(id(name)).await.unwrap();
-        assert_eq!(old_take().await, Err(Some("WRONGTYPE".into())));
-        assert_eq!(inbox.find_pending(id(name)).await.unwrap(), before);
-        assert_eq!(inbox.count_pending().await.unwrap().running, 0);
-        assert!(store.discard(&inbox.key(id(name))).await.unwrap());
-        assert!(store.forget(&inbox.key(id(name))).await.unwrap());
     }
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use inbox_consumer::{Consumer, MemoryBroker, Outbox};
 use inbox_core::{BoxError, ErrorKind, Inbox, Outcome, Risk};
+use inbox_redis::redis::cmd;
 use inbox_redis::{Builder, RedisInbox};
 use inbox_test_servers::Redis;
 
@@ -35,11 +36,46 @@ async fn each_risk_prevents_startup_unless_it_is_accepted_or_hidden() {
         server.run(&format!("CONFIG SET {name} {value}"));
         let error = assert_rejected(connect(RedisInbox::builder(), &server).await, name, risk).await;
         assert_starts(connect(RedisInbox::builder().accept_risk(risk), &server).await).await;
-        assert_starts(RedisInbox::connect(blind.as_str()).await.unwrap()).await;
+        let without_info = RedisInbox::builder().accept_risk(Risk::NonAtomicCommit);
+        assert_starts(without_info.connect(blind.as_str()).await.unwrap()).await;
 
         assert_eq!(server.run(advice(&error, "CONFIG SET").next().unwrap()), "OK");
         assert_starts(connect(RedisInbox::builder(), &server).await).await;
     }
+}
+
+#[tokio::test]
+async fn commit_that_cannot_detect_a_failed_command_prevents_startup() {
+    let accepting = RedisInbox::builder().accept_risk(Risk::NonAtomicCommit);
+    let server = Redis::start(&Redis::DURABLE);
+    server.run("ACL SETUSER default -info");
+    let store = connect(RedisInbox::builder(), &server).await;
+    let error = assert_rejected(store.clone(), "INFO permission", Risk::NonAtomicCommit).await;
+    assert_starts(connect(accepting.clone(), &server).await).await;
+    server.run(&format!("ACL SETUSER default {}", advice(&error, "+").next().unwrap()));
+    assert_starts(store).await;
+
+    let server = Redis::start(&[&Redis::DURABLE[..], &["--rename-command", "INFO", ""]].concat());
+    let store = connect(RedisInbox::builder(), &server).await;
+    assert_rejected(store, "INFO errorstats", Risk::NonAtomicCommit).await;
+    assert_starts(connect(accepting, &server).await).await;
+}
+
+/// Imitates a newer Redis, which replaces its error counts with this entry once it has seen too many error codes.
+#[tokio::test]
+async fn server_that_has_stopped_counting_errors_prevents_startup() {
+    let server = Redis::start(&Redis::DURABLE);
+    let database = Database::on(&server.url()).await;
+    let script = "return redis.error_reply('ERRORSTATS_DISABLED too many codes')";
+    let failed = cmd("EVAL")
+        .arg((script, 0))
+        .exec_async(&mut database.connection.clone())
+        .await;
+    assert!(failed.is_err());
+    let store = connect(RedisInbox::builder(), &server).await;
+    let error = assert_rejected(store.clone(), "counting errors", Risk::NonAtomicCommit).await;
+    assert_eq!(server.run(advice(&error, "CONFIG").next().unwrap()), "OK");
+    assert_starts(store).await;
 }
 
 #[tokio::test]

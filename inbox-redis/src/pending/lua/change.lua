@@ -2,7 +2,7 @@
 local new_state, changed = ARGV[4], {}
 
 local function change(id, state, token)
-  if get(id, 'state') ~= state or token ~= '' and get(id, 'token') ~= token then return 0 end
+  if state_of(get(id, 'state')) ~= state or token ~= '' and get(id, 'token') ~= token then return 0 end
   if new_state == 'waiting' then call('HSET', hash(id), 'attempts', 0) end
   move(id, new_state, now)
   for _, name in ipairs({hash(id), key(id)}) do

@@ -25,7 +25,8 @@ end
 local function take_followers(head, head_state, total)
   local queue = range(order(head.ordering_key), 0, '+inf', math.min(per_key, room(total) + 1))
   for i = 2, #queue do
-    local at, state, lane = available_at(queue[i])
+    local at, name, lane = available_at(queue[i])
+    local state = state_of(name)
     if room(total) == 0 or state ~= head_state or lane ~= head.lane or at > now then return end
     take(queue[i], state)
   end

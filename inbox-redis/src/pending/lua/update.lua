@@ -3,12 +3,7 @@
 -- Returns for each whether the lease was valid.
 local effects_note, results = ARGV[4], {}
 
--- The holder of the lease may still decide how the dead letter that `undo_settle.lua` has made treats its ordering key.
-local function is_unfinished(id, token)
-  return get(id, 'state') == 'dead' and get(id, 'token') == token and get(id, 'unfinished') == token
-end
-
--- The new notes of such a dead letter may describe another error, such as a timeout.
+-- The new notes of an unfinished message may describe another error, such as a timeout.
 local function keep_effects_note(id)
   local notes = get(id, 'notes') or ''
   if notes:sub(-#effects_note) ~= effects_note then call('HSET', hash(id), 'notes', notes .. effects_note) end
@@ -16,6 +11,7 @@ end
 
 local function update(id, token, after, first, last)
   local state, delay = leased(id, token), tonumber(after)
+  -- The holder of the lease may still decide how an unfinished message treats its ordering key.
   if not state and (delay or after == 'keep' or not is_unfinished(id, token)) then return 0 end
   if first < last then set_fields(id, first, last) end
   if not state then keep_effects_note(id) end

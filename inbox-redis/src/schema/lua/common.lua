@@ -9,10 +9,13 @@ local function key(name) return prefix .. ':' .. name .. ':' .. group end
 local function hash(id) return key('pending:' .. id) end
 local function order(ordering_key) return 'order:' .. #ordering_key .. ':' .. ordering_key end
 
--- Returns the name of the sorted set that holds the time of a message in this state and lane.
+-- Returns the name of the sorted set that holds the time of a message in this state and lane. The message's `state`
+-- field holds this name.
 local function index(state, lane)
   return state == 'waiting' and lane and lane ~= '' and 'lane:' .. #lane .. ':' .. lane or state
 end
+local function lane_of(name) return name:match('^lane:%d+:(.*)') end
+local function state_of(name) return name and lane_of(name) and 'waiting' or name end
 
 -- Redis does not undo the first writes of a script if it refuses a later command. So `require_permissions` fails
 -- unless the user may do all that scripts do. Some servers that imitate Redis cannot tell.
@@ -66,26 +69,26 @@ local function clear_unfinished(id)
   if value then call('SET', key(id), value, 'KEEPTTL') end
 end
 
--- Returns the time when a message is due or when its lease ends, and also its state and lane.
+-- Returns the time when a message is due or when its lease ends, and also its sorted set and lane.
 local function available_at(id)
-  local state, lane = unpack(call('HMGET', hash(id), 'state', 'lane'))
-  return math.abs(call('ZSCORE', key(index(state, lane)), id)), state, lane or ''
+  local name, lane = unpack(call('HMGET', hash(id), 'state', 'lane'))
+  return math.abs(call('ZSCORE', key(name), id)), name, lane or ''
 end
 
 -- The earliest due time that this script has given to a waiting message which is the first of its ordering key.
 local earliest_due = math.huge
 
-local function add_to_index(id, state, lane, score)
-  local name = index(state, lane)
+local function add_to_index(id, name, score)
+  local lane = lane_of(name)
   call('ZADD', key(name), score, id)
-  if name ~= state then call('ZADD', key('lanes'), 0, lane) end
-  if state == 'waiting' and score > 0 then earliest_due = math.min(earliest_due, score) end
+  if lane then call('ZADD', key('lanes'), 0, lane) end
+  if (lane or name == 'waiting') and score > 0 then earliest_due = math.min(earliest_due, score) end
 end
 
 -- Removes a message from a sorted set. If that empties a lane, also removes the lane's name.
 local function remove_from(name, id)
   call('ZREM', key(name), id)
-  local lane = name:match('^lane:%d+:(.*)')
+  local lane = lane_of(name)
   if lane and call('EXISTS', key(name)) == 0 then call('ZREM', key('lanes'), lane) end
 end
 
@@ -110,13 +113,15 @@ end
 
 -- The id of the entry that stops the dequeue of schema version 3. See `pending/mod.rs`.
 local LOCKOUT = 'lockout'
+local function lock_out()
+  if call('SET', hash(LOCKOUT), '', 'NX') then call('ZADD', key('running'), 0, LOCKOUT) end
+end
 
 -- Writes the fields and values in a range of arguments.
 local function set_fields(id, first, last)
   call('HSET', hash(id), unpack(ARGV, first, last))
   for i = first, last, 2 do
-    local needs_lockout = (ARGV[i] == 'lane' or ARGV[i] == 'notes') and ARGV[i + 1] ~= ''
-    if needs_lockout and call('SET', hash(LOCKOUT), '', 'NX') then call('ZADD', key('running'), 0, LOCKOUT) end
+    if (ARGV[i] == 'lane' or ARGV[i] == 'notes') and ARGV[i + 1] ~= '' then lock_out() end
   end
 end
 
@@ -144,15 +149,15 @@ end
 
 -- Changes the state of a message and the time when it is available. Without a state, deletes the message.
 -- `blocking` stands for a dead letter that stays among the messages with its ordering key.
--- The lane of a waiting message must not have changed.
 local function move(id, state, at)
   local fields = call('HMGET', hash(id), 'state', 'created_at', 'ordering_key', 'lane')
   local old, created_at, ordering_key, lane = unpack(fields)
   local is_blocking, is_active = state == 'blocking', state == 'waiting' or state == 'running'
   if is_blocking then state = 'dead' end
-  if old and old ~= state then
-    remove_from(index(old, lane), id)
-    call('ZREM', key('created-' .. old), id)
+  local name = index(state, lane)
+  if old and old ~= name then
+    remove_from(old, id)
+    call('ZREM', key('created-' .. state_of(old)), id)
   end
   if not state then
     call('DEL', hash(id))
@@ -165,11 +170,11 @@ local function move(id, state, at)
       created_at = math.max(now, last + 1)
       call('HSET', hash(id), 'created_at', created_at)
     end
-    if old ~= state then call('HSET', hash(id), 'state', state) end
+    if old ~= name then call('HSET', hash(id), 'state', name) end
     call('SADD', prefix .. ':groups', group)
     call('ZADD', key('created'), created_at, id)
     call('ZADD', key('created-' .. state), created_at, id)
-    add_to_index(id, state, lane, state == 'dead' and created_at or ordering_key and is_active and -at or at)
+    add_to_index(id, name, state == 'dead' and created_at or ordering_key and is_active and -at or at)
   end
   if not ordering_key then return end
   if is_active or is_blocking then
@@ -179,8 +184,8 @@ local function move(id, state, at)
   end
   -- Only the first message can be due, so the second gets a negative time. All others already have one.
   for position, id in ipairs(range(order(ordering_key), 0, '+inf', 2)) do
-    local at, state, lane = available_at(id)
-    add_to_index(id, state, lane, (position == 1 or state == 'dead') and at or -at)
+    local at, name = available_at(id)
+    add_to_index(id, name, (position == 1 or name == 'dead') and at or -at)
   end
 end
 
@@ -194,8 +199,9 @@ local FIELDS = {'state', 'created_at', 'attempts', 'token', 'message_id', 'subje
 -- Returns the first fields of a message, with their names. The last of all is the payload.
 local function read(id, count)
   local values = call('HMGET', hash(id), unpack(FIELDS, 1, count))
-  local state, ordering_key = values[1], values[9]
-  local at = math.abs(call('ZSCORE', key(index(state, values[10])), id))
+  local state, ordering_key = state_of(values[1]), values[9]
+  local at = math.abs(call('ZSCORE', key(values[1]), id))
+  values[1] = state
   local fields = {'id', id, 'available_at', string.format('%.0f', at)}
   if state == 'dead' and ordering_key and call('ZSCORE', key(order(ordering_key)), id) then
     fields[5], fields[6] = 'blocks_key', ''

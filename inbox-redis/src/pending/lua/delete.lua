@@ -1,0 +1,3 @@
+-- Argument: id.
+move(id)
+return redis.status_reply('OK')
