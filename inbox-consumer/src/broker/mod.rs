@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::{BoxFuture, join_all};
+use inbox_core::store::internal::key_text;
 #[cfg(doc)]
 use inbox_core::{Error, ErrorKind};
 use inbox_core::{Message, Result};
@@ -282,11 +283,10 @@ impl KeyScope {
     /// Ordering keys are stored, so their format must never change.
     pub(crate) fn ordering_key(self, message: &Message) -> Option<String> {
         // Some producers send an empty key instead of none.
-        message.key().filter(|key| !key.is_empty())?;
-        let key = message.ordering_key()?;
+        let key = key_text(message.key().filter(|key| !key.is_empty())?);
         Some(match self {
             Self::Subject => [&message.subject, "/", &key].concat(),
-            Self::Subscription => key,
+            Self::Subscription => key.into_owned(),
         })
     }
 }

@@ -67,20 +67,29 @@ impl Headers {
 
     /// Returns the first value of a header that is valid UTF-8. The name is case-sensitive.
     pub fn get(&self, name: &str) -> Option<&str> {
-        self.iter()
-            .filter(|(other, _)| *other == name)
-            .find_map(|(_, value)| std::str::from_utf8(value).ok())
+        self.values(name).find_map(|value| std::str::from_utf8(value).ok())
     }
 
     /// Returns the first value of a header as raw bytes. The name is case-sensitive.
     pub fn get_bytes(&self, name: &str) -> Option<&[u8]> {
-        self.iter().find_map(|(other, value)| (other == name).then_some(value))
+        self.values(name).next()
     }
 
     /// Returns all headers, in order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &[u8])> {
+        self.pairs()
+            .map_while(|(name, value)| Some((std::str::from_utf8(name).ok()?, value)))
+    }
+
+    /// Compares names as bytes, so that a lookup does not validate each of them as UTF-8.
+    fn values(&self, name: &str) -> impl Iterator<Item = &[u8]> {
+        self.pairs()
+            .filter_map(move |(other, value)| (other == name.as_bytes()).then_some(value))
+    }
+
+    fn pairs(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         let mut fields = self.fields();
-        std::iter::from_fn(move || Some((std::str::from_utf8(fields.next()?).ok()?, fields.next()?)))
+        std::iter::from_fn(move || Some((fields.next()?, fields.next()?)))
     }
 
     fn fields(&self) -> impl Iterator<Item = &[u8]> {

@@ -7,6 +7,7 @@ mod id;
 mod key;
 pub(crate) mod ordered;
 
+use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::fmt;
 use std::time::SystemTime;
@@ -88,10 +89,7 @@ impl Message {
     /// Returns the [key](Self::key) as a string, for use as an ordering key: messages with the same ordering key are
     /// processed in order. A key that is not printable text is hashed.
     pub fn ordering_key(&self) -> Option<String> {
-        self.key().map(|key| match std::str::from_utf8(key) {
-            Ok(text) if !text.is_empty() && !text.contains(char::is_control) => text.to_owned(),
-            _ => uuid::Uuid::new_v5(&MessageId::NAMESPACE, key).to_string(),
-        })
+        self.key().map(|key| key_text(key).into_owned())
     }
 
     /// Returns `true` for a Kafka tombstone: a message with a null value, which deletes its key. Its `payload` is
@@ -119,6 +117,14 @@ impl Message {
             token: self.token,
             attempt: self.attempt,
         }
+    }
+}
+
+/// Converts a message's key to its [ordering key](Message::ordering_key). This is part of the stored format.
+pub fn key_text(key: &[u8]) -> Cow<'_, str> {
+    match std::str::from_utf8(key) {
+        Ok(text) if !text.is_empty() && !text.contains(char::is_control) => text.into(),
+        _ => uuid::Uuid::new_v5(&MessageId::NAMESPACE, key).to_string().into(),
     }
 }
 

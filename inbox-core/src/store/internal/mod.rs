@@ -23,6 +23,7 @@ pub use self::risks::{AcceptedRisks, reject_faults, require_durability};
 pub use super::helpers::rollback::{require_rolled_back, try_rollback_with_fingerprint};
 pub use super::helpers::tables::write_test_message;
 pub use crate::error::truncate::{cut_error, cut_text};
+pub use crate::message::key_text;
 
 /// Returns how many of the `wanted` messages [fit](crate::Transactions::largest_batch) into one transaction.
 pub fn fitting(store: &(impl super::Transactions + ?Sized), wanted: usize) -> usize {
