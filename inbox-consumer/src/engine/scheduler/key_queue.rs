@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use super::load::{BySource, Load, Source};
+use super::ready::insert_by_arrival;
 use crate::engine::job::Job;
 
 /// While an ordering key has older messages in the store, its new broker deliveries cannot run. They can only be
@@ -29,8 +30,7 @@ impl KeyQueue {
     /// Adds a job in the order of arrival.
     pub(super) fn insert(&mut self, job: Job) {
         self.load[Source::of(&job)] += Load::of(&job);
-        let jobs = &mut self.jobs[Source::of(&job)];
-        jobs.insert(jobs.partition_point(|other| other.arrival < job.arrival), job);
+        insert_by_arrival(&mut self.jobs[Source::of(&job)], job);
     }
 
     /// Returns the job that runs next. Jobs from the store are older than those from the broker.

@@ -26,10 +26,11 @@ mod suspects;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::mem;
 use std::time::Duration;
 
+use foldhash::HashMap;
 use inbox_core::MessageId;
 use tokio::time::Instant;
 
@@ -200,7 +201,7 @@ impl Scheduler {
             capacity,
             held: BySource::default(),
             arrivals: 0,
-            keys: HashMap::new(),
+            keys: HashMap::default(),
             ready: BySource::default(),
             delayed: BTreeMap::new(),
             yield_until: None,

@@ -14,6 +14,15 @@ pub(super) enum Entry<J, K = Key> {
     Key(K),
 }
 
+/// Adds `job` to a queue that is sorted by arrival. A new job goes at the back without a search.
+pub(super) fn insert_by_arrival(jobs: &mut VecDeque<Job>, job: Job) {
+    if jobs.back().is_none_or(|last| last.arrival < job.arrival) {
+        jobs.push_back(job);
+    } else {
+        jobs.insert(jobs.partition_point(|other| other.arrival < job.arrival), job);
+    }
+}
+
 /// A queue of jobs and ordering keys, sorted by a sequence number called the *rank*.
 ///
 /// A job's rank is its arrival number. A key has the rank of its next job, but gets a new, higher rank after each
@@ -41,10 +50,7 @@ impl Ready {
 
     pub(super) fn insert(&mut self, rank: u64, entry: Entry<Job>) {
         match entry {
-            Entry::Job(job) if self.jobs.back().is_none_or(|last| last.arrival < rank) => self.jobs.push_back(job),
-            Entry::Job(job) => self
-                .jobs
-                .insert(self.jobs.partition_point(|other| other.arrival < rank), job),
+            Entry::Job(job) => insert_by_arrival(&mut self.jobs, job),
             Entry::Key(key) => drop(self.keys.insert(rank, key)),
         }
     }

@@ -245,7 +245,9 @@ fn keys_to_check(jobs: &[Job]) -> Vec<String> {
             )
         )
     };
-    let keys: HashSet<&str> = jobs.iter().filter(is_new).filter_map(|job| job.key()).collect();
+    let mut keys: Vec<&str> = jobs.iter().filter(is_new).filter_map(|job| job.key()).collect();
+    // The scheduler puts the jobs of a key next to each other.
+    keys.dedup();
     keys.into_iter().map(str::to_owned).collect()
 }
 

@@ -3,9 +3,10 @@
 //! A database fixes `now()` when a transaction begins. A transaction that we began in advance can be older than the one
 //! that processed a message's predecessor, and must then not be used for that message.
 
-use std::collections::HashMap;
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::hash::BuildHasher;
 
+use foldhash::HashMap;
+use foldhash::quality::FixedState;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -36,7 +37,5 @@ impl KeyCommits {
 }
 
 fn bucket(key: &str) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    key.hash(&mut hasher);
-    hasher.finish() % BUCKETS
+    FixedState::default().hash_one(key) % BUCKETS
 }
