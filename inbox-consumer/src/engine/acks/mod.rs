@@ -163,7 +163,7 @@ impl Acknowledger {
     pub(crate) fn reply(&self, replies: Vec<(DeliveryNumber, Reply, LogContext)>) {
         let mut state = self.state.lock();
         state.acks.reserve(replies.len());
-        let mut outcomes = Vec::new();
+        let mut outcomes = Vec::with_capacity(replies.len());
         for (number, reply, context) in replies {
             let is_acked = matches!(reply, Reply::Ack);
             match state.open.remove(number) {

@@ -280,7 +280,12 @@ mod tests {
         let mut message = Message::new(MessageId::new("order-17").unwrap(), "");
         message.attempt = 1;
         let pending = PendingMessage::new(ConsumerGroup::new("billing").unwrap(), message, PendingState::Waiting);
-        let mut job = JobState::new(pending, Origin::Broker(DeliveryNumber::default()), batch_size);
+        let mut job = JobState::new(
+            pending,
+            Origin::Broker(DeliveryNumber::default()),
+            batch_size,
+            Instant::now(),
+        );
         job.progress = progress.clone();
         change(&mut job);
         let context = Context {

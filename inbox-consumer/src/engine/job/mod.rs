@@ -266,7 +266,7 @@ impl PayloadMatch {
 }
 
 impl JobState {
-    pub(crate) fn new(mut pending: PendingMessage, origin: Origin, batch: usize) -> Job {
+    pub(crate) fn new(mut pending: PendingMessage, origin: Origin, batch: usize, received_at: Instant) -> Job {
         match origin {
             Origin::Store => AgeHint::ArrivedAt(pending.created_at).attach(&mut pending.message),
             // The age counts from the broker's time, so skip reading the clock.
@@ -282,7 +282,7 @@ impl JobState {
             late_id: None,
             shard: 0,
             arrival: 0,
-            received_at: Instant::now(),
+            received_at,
             task: Task::Handle,
             trust: Trust::Trusted,
             batch_limit: BatchLimit::AtMost(batch),

@@ -21,7 +21,7 @@ fn job(source: Source, key: Option<usize>, bytes: usize, batch: usize) -> Job {
         Source::Broker => Origin::Broker(DeliveryNumber::default()),
         Source::Store => Origin::Store,
     };
-    JobState::new(pending, origin, batch)
+    JobState::new(pending, origin, batch, Instant::now())
 }
 
 fn options(batch: usize, concurrency: usize) -> Options {

@@ -15,8 +15,8 @@ impl AgeCheck {
         Self(retention)
     }
 
-    pub(crate) fn check(&mut self, group: &ConsumerGroup, message: &Message) {
-        let age = || SystemTime::now().duration_since(message.published_at?).ok();
+    pub(crate) fn check(&mut self, group: &ConsumerGroup, message: &Message, now: SystemTime) {
+        let age = || now.duration_since(message.published_at?).ok();
         if let Some(retention) = self.0.take_if(|retention| age() > Some(*retention)) {
             tracing::warn!(
                 code = "message_older_than_retention",

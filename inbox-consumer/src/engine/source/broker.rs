@@ -1,7 +1,7 @@
 //! [`BrokerSource`]: fetches deliveries from the broker, and turns them into jobs.
 
 use std::future::poll_fn;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
@@ -141,7 +141,9 @@ impl<'p> BrokerSource<'p> {
                 for (mut fetched, reread, acked) in messages {
                     self.check(&fetched)?;
                     let is_overtaken = std::mem::take(&mut fetched.is_out_of_order);
-                    let mut job = job(parts, &self.order, fetched, |_| parts.acks.open_reread(acked));
+                    let mut job = job(parts, &self.order, fetched, Instant::now(), |_| {
+                        parts.acks.open_reread(acked)
+                    });
                     job.mark_reread(reread, &parts.options);
                     if is_overtaken && job.key().is_some() {
                         parts.counts.out_of_order(&job, Reordering::Gap);
@@ -179,7 +181,8 @@ impl<'p> BrokerSource<'p> {
     fn admit(&mut self, mut deliveries: Deliveries, scheduler: &mut Scheduler) {
         self.log_redelivery(&deliveries);
         let parts = self.parts;
-        let arrived_at = self.gate.tracks_outcomes().then(Instant::now);
+        let now = Instant::now();
+        let arrived_at = self.gate.tracks_outcomes().then_some(now);
         if deliveries.iter().any(|fetched| fetched.is_control) {
             let control;
             (control, deliveries) = deliveries.into_iter().partition(|fetched| fetched.is_control);
@@ -188,15 +191,13 @@ impl<'p> BrokerSource<'p> {
         let jobs = deliveries.into_iter().map(|mut fetched| {
             let outcome = arrived_at.and_then(|time| DeliveryOutcome::new(&fetched, time));
             let position = fetched.position.take();
-            (
-                position,
-                job(parts, &self.order, fetched, |receipt| parts.acks.open(receipt, outcome)),
-            )
+            let open = |receipt| parts.acks.open(receipt, outcome);
+            (position, job(parts, &self.order, fetched, now, open))
         });
         let jobs: Vec<_> = jobs.collect();
         self.may_fetch_suspects = jobs.last().is_some_and(|(_, job)| job.is_suspect());
         if jobs.iter().any(|(_, job)| job.is_suspect()) {
-            self.suspects_expected_at = Some(Instant::now());
+            self.suspects_expected_at = Some(now);
         }
         let passed = self.gate.admit(jobs);
         self.schedule(passed, scheduler);
@@ -221,8 +222,9 @@ impl<'p> BrokerSource<'p> {
     /// Passes deliveries to the scheduler. Warns about a delivery that is older than the retention period: if it is a
     /// duplicate, its id may already have been purged, and it would be processed again.
     fn schedule(&mut self, jobs: Vec<Job>, scheduler: &mut Scheduler) {
+        let now = SystemTime::now();
         for job in jobs {
-            self.age_check.check(&job.pending.group, job.message());
+            self.age_check.check(&job.pending.group, job.message(), now);
             scheduler.add(job);
         }
     }
@@ -314,7 +316,13 @@ async fn fetch(parts: &Parts, limit: FetchLimit) -> Result<Deliveries> {
 }
 
 /// Turns a fetched message into a job. `open` registers the message's receipt with the acknowledger.
-fn job<R>(parts: &Parts, order: &DeliveryOrder, fetched: Fetched<R>, open: impl FnOnce(R) -> DeliveryNumber) -> Job {
+fn job<R>(
+    parts: &Parts,
+    order: &DeliveryOrder,
+    fetched: Fetched<R>,
+    received_at: Instant,
+    open: impl FnOnce(R) -> DeliveryNumber,
+) -> Job {
     let options = &parts.options;
     let mut message = fetched.message;
     // If the store can hold failed messages, retries come from the store, so a broker delivery is always attempt 1.
@@ -351,7 +359,8 @@ fn job<R>(parts: &Parts, order: &DeliveryOrder, fetched: Fetched<R>, open: impl 
     );
     pending.ordering_key = key.unwrap_or_default();
     pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some();
-    let mut job = JobState::new(pending, Origin::Broker(open(fetched.receipt)), options.batch);
+    let origin = Origin::Broker(open(fetched.receipt));
+    let mut job = JobState::new(pending, origin, options.batch, received_at);
     job.shard = shard;
     job.aliases = fetched.aliases;
     if fetched.lacks_id && invalid.is_some() {

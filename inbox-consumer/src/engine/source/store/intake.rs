@@ -7,6 +7,7 @@ use inbox_core::for_consumers::timers::Slot;
 use inbox_core::store::internal::cut_text;
 use inbox_core::uuid::Uuid;
 use inbox_core::{Error, ErrorKind, PendingMessage, PendingState, Update};
+use tokio::time::Instant;
 
 use super::crashes::{Verdict, verdict};
 use super::skips::{Skip, Skips};
@@ -51,7 +52,7 @@ impl<'p> Intake<'p> {
         let (attempts, mut notes) = (pending.message.attempt, pending.read_notes());
         pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some() && !is_recurring_run(&pending);
         pending.message.attempt = attempts.saturating_add(1);
-        let mut job = JobState::new(pending, Origin::Store, options.store_batch());
+        let mut job = JobState::new(pending, Origin::Store, options.store_batch(), Instant::now());
         job.shard = shard;
         if job.pending.state == PendingState::Running {
             self.log_takeover(&job);
