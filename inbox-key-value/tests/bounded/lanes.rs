@@ -6,6 +6,7 @@ use inbox_core::{
     ErrorKind, Inbox, InboxStore, LaneQuota, Lease, Message, MessageId, Pending, PendingMessage, PendingState, Take,
     Transactions, Update,
 };
+use inbox_key_value::{KeyValue, Scan};
 use inbox_test_support::OneMessage;
 use tokio::time::sleep;
 
@@ -97,6 +98,42 @@ async fn message_enqueued_while_its_predecessor_leaves_is_found_in_its_own_lane(
         tokio::try_join!(Box::pin(leave), Box::pin(enqueue))?;
         assert_eq!(take(&inbox, "b").await?.len(), 1, "{case}");
     }
+    Ok(())
+}
+
+/// A process of version 0.1 that outlives the migration can still finish a message without a lane. It writes hints only
+/// in the default lane.
+#[tokio::test(start_paused = true)]
+async fn hint_in_the_default_lane_leads_to_a_successor_in_any_lane() -> Test {
+    let inbox = open(Database::new(None)).await?;
+    let (store, database) = (inbox.store(), inbox.store().database());
+    add(&inbox, "first", "", Some("key")).await?;
+    add(&inbox, "second", "high", Some("key")).await?;
+    store.finish_batch(inbox.group(), &take(&inbox, "").await?).await?;
+
+    let named_lanes = b"\x01billing\0o".to_vec()..b"\x01billing\0p".to_vec();
+    let hints = database.scan(Scan::new(named_lanes, 100)).await?;
+    let mut tx = database.begin().await?;
+    let deletions = hints.into_iter().map(|(key, _)| (key, None));
+    database.write(&mut tx, deletions.collect()).await?;
+    database.commit(tx).await?;
+    assert_eq!(take(&inbox, "high").await?, []);
+
+    assert_eq!(take(&inbox, "").await?, []);
+    assert_eq!(store.lanes(inbox.group(), None, 10).await?, ["high"]);
+    assert_eq!(take(&inbox, "high").await?.len(), 1);
+    Ok(())
+}
+
+/// Version 0.1 requires the field `state`. If it could read a row, it would write it back without its lane and notes.
+#[tokio::test]
+async fn rows_lack_the_field_that_released_versions_require() -> Test {
+    let inbox = open(Database::new(None)).await?;
+    add(&inbox, "first", "", None).await?;
+    let messages = b"\x01billing\0m".to_vec()..b"\x01billing\0n".to_vec();
+    let parts = inbox.store().database().scan(Scan::new(messages, 1)).await?;
+    let row = String::from_utf8(parts[0].1.clone())?;
+    assert!(row.contains(r#""status":"#) && !row.contains(r#""state":"#), "{row}");
     Ok(())
 }
 
