@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use inbox_core::for_consumers::{self};
+use inbox_core::for_consumers::{self, queue::StartMark};
 use inbox_core::{AfterUpdate, Result, Transactions, Update};
 use tokio::time::Instant;
 
@@ -58,15 +58,34 @@ fn lost_lease_before_step(shard: &Shard, job: &Job) -> bool {
 /// Commits the start mark and the attempt of a job that needs one, so that both survive a crash. Call
 /// this last before the job runs. Returns `false` if the lease is lost.
 pub(super) async fn record_start(shard: &Shard, job: &mut Job) -> Result<bool> {
-    let mut notes = job.pending.read_notes();
-    notes.mark = job.start_mark.take();
-    let update = Update::new(job.message().lease(), AfterUpdate::KeepLease);
-    let updates = [update.attempts(job.message().attempt).notes(notes.to_json())];
-    let record = || for_consumers::update(&shard.inbox, &updates);
-    let is_held = shard.health.retry(record).await? == 1;
+    let mark = job.start_mark.take();
+    let is_held = write_mark(shard, job, mark).await?;
     // After an outage, the lease is still ours but looks expired. The step would not start, although it now counts.
     shard.health.retry(|| shard.leases.renew_if_expired()).await?;
     Ok(is_held)
+}
+
+/// Takes back a recorded `mark` that says that the job runs alone, until the job's next transaction. Call this if the job
+/// will wait in memory, for example for disk space. Other jobs run meanwhile, and a crash may be their fault.
+pub(super) async fn suspend_isolation(shard: &Shard, job: &mut Job, mark: StartMark) -> Result<()> {
+    let previous = match mark {
+        StartMark::Watched | StartMark::Started => return Ok(()),
+        StartMark::Alone => StartMark::Started,
+        StartMark::Final => StartMark::Alone,
+    };
+    // If the write finds no lease, the next transaction finds out whether the job has committed after all.
+    job.start_mark = write_mark(shard, job, Some(previous)).await?.then_some(mark);
+    Ok(())
+}
+
+/// Returns `false` if the lease is lost.
+async fn write_mark(shard: &Shard, job: &Job, mark: Option<StartMark>) -> Result<bool> {
+    let mut notes = job.pending.read_notes();
+    notes.mark = mark;
+    let update = Update::new(job.message().lease(), AfterUpdate::KeepLease);
+    let updates = [update.attempts(job.message().attempt).notes(notes.to_json())];
+    let write = || for_consumers::update(&shard.inbox, &updates);
+    Ok(shard.health.retry(write).await? == 1)
 }
 
 /// Returns the ordering keys to look up in the store before the batch runs, to see whether an earlier message blocks

@@ -90,6 +90,11 @@ impl<'p> ResultCollector<'p> {
         self.parts.acks.reply(mem::take(&mut self.replies));
     }
 
+    /// Returns the jobs that stay in memory for another transaction.
+    pub(super) fn requeued(&mut self) -> &mut [Job] {
+        &mut self.requeued
+    }
+
     pub(super) fn into_output(self, reservation: Reservation, elapsed: Duration) -> WorkerOutput {
         let mut finished = FinishedBatch::new(reservation, elapsed);
         (finished.requeued, finished.unsettled) = (self.requeued, self.unsettled);

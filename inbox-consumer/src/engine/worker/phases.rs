@@ -6,6 +6,7 @@
 use std::mem;
 
 use futures_util::future::BoxFuture;
+use inbox_core::for_consumers::queue::StartMark;
 use inbox_core::{ErrorKind, Result};
 use tokio::time::Instant;
 
@@ -31,6 +32,8 @@ pub(super) struct Worker<'p> {
     /// an earlier message with their ordering key.
     waiting: Vec<(Job, Decision)>,
     reservation: Reservation,
+    /// The mark with which we recorded the start of the batch's only job.
+    start_mark: Option<StartMark>,
     /// Set if the batch's [preview](transaction::preview) has failed. Neither the steps nor the transaction then run.
     failed_preview: Option<Abort>,
     /// Counts this transaction toward the limit on concurrent transactions. Acquired just before the transaction
@@ -62,7 +65,8 @@ impl<'p> Worker<'p> {
                 Vec::new()
             };
             // A job with a start mark has a batch of its own.
-            if let Some(job) = jobs.first_mut().filter(|job| job.start_mark.is_some()) {
+            let start_mark = jobs.first().and_then(|job| job.start_mark);
+            if let Some(job) = jobs.first_mut().filter(|_| start_mark.is_some()) {
                 if !Box::pin(admission::record_start(shard, job)).await? {
                     waiting.extend(jobs.pop().map(|job| (job, Decision::Abandon)));
                 }
@@ -73,6 +77,7 @@ impl<'p> Worker<'p> {
                 jobs,
                 waiting,
                 reservation,
+                start_mark,
                 failed_preview: None,
                 throttle_permit: None,
                 snapshot: shard.health.effects.snapshot(),
@@ -267,6 +272,9 @@ impl<'p> Worker<'p> {
             // Keep going after an error. A handler's own `COMMIT` may have recorded later messages without running
             // them. Their redeliveries would be skipped as duplicates, so they are lost unless `apply` stores them.
             applied = applied.and(results.apply(job, decision).await);
+        }
+        if let (Some(mark), [job]) = (self.start_mark, results.requeued()) {
+            applied = applied.and(Box::pin(admission::suspend_isolation(self.shard, job, mark)).await);
         }
         for (job, decision) in self.waiting {
             applied = applied.and(results.apply(job, decision).await);
