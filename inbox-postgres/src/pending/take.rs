@@ -245,8 +245,10 @@ impl<P: Pool> PendingTable<'_, P> {
         }
         if round.has_standbys {
             Box::pin(self.confirm_or_undo(tx, group, &round.leases(), round.interrupted())).await?;
-        } else {
+        } else if search.take.is_durable || round.taken.is_empty() {
             tx.commit().await?;
+        } else {
+            tx.commit_without_flush().await?;
         }
         round.sort(&search.take.lanes);
         Ok(round)

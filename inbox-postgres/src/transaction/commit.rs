@@ -36,6 +36,15 @@ impl<P: Pool> PostgresTx<P> {
         self.finish(ended, identity).await
     }
 
+    /// Commits one of the store's own transactions without waiting for the WAL flush. The next ordinary commit on the
+    /// server flushes this commit too.
+    pub(crate) async fn commit_without_flush(mut self) -> Result<()> {
+        let commit = format!("SET LOCAL synchronous_commit = off; {}", self.guard.commit());
+        let ended = P::end(self.conn(), &commit).await;
+        self.finish(ended.map_err(error::from_commit::<P::Connection>), None)
+            .await
+    }
+
     pub(crate) async fn rollback(mut self) -> Result<()> {
         let conn = self.conn.get_mut();
         let (statements, is_stale) = (self.guard.rollback(), self.is_stale);

@@ -26,6 +26,7 @@ mod indexes;
 mod lanes;
 #[cfg(feature = "diesel-async")]
 mod language;
+mod lease_commits;
 mod managed;
 mod migration;
 mod moved;

@@ -22,6 +22,9 @@ pub struct Take {
     /// A soft limit on the total payload size, in bytes. The store should stop adding messages once the payloads chosen
     /// so far reach this size. The first message is therefore returned however large it is.
     pub bytes: usize,
+    /// Whether the leases must be as durable as a commit. If not, the store may skip the wait for the disk, provided
+    /// that a crash that loses the leases also loses every later write.
+    pub is_durable: bool,
 }
 
 impl Take {
@@ -34,6 +37,7 @@ impl Take {
             per_key: 1,
             lease,
             bytes: usize::MAX,
+            is_durable: true,
         }
     }
 
