@@ -1,8 +1,8 @@
 //! Our side of the comparison with other libraries. `benches/peers/run` starts it, and describes its commands.
 //!
 //! The first argument is the driver: `sqlx` with the pool of `PostgresInbox::connect`,
-//! `sqlx-unchained` without chained transactions, `sqlx-default` with sqlx's default pool, or `tokio-postgres`.
-//! The database is in `DATABASE_URL`.
+//! `sqlx-unchained` without chained transactions, `sqlx-default` with sqlx's default pool, `tokio-postgres`, or
+//! `tokio-postgres-chained`. The database is in `DATABASE_URL`.
 //!
 //! With `proxy PORT`, it is the proxy for all contenders. With `fleet VARIANT`, it is a process of a fleet.
 //! With `chain STORE N`, it runs N chains of jobs.
@@ -47,10 +47,14 @@ async fn main() -> Result {
     // Under `cargo bench`, `DATABASE_URL` can be anybody's database.
     let is_cargo = arguments.contains(&"--bench");
     match &arguments[..] {
-        ["sqlx", command @ ..] if !is_cargo => run(PgPool::open, command).await,
-        ["sqlx-default", command @ ..] if !is_cargo => run(async |url| Ok(PgPool::connect(url).await?), command).await,
-        ["sqlx-unchained", command @ ..] if !is_cargo => run(own_pool, command).await,
-        ["tokio-postgres", command @ ..] if !is_cargo => run(deadpool_postgres::Pool::open, command).await,
+        [variant @ ("sqlx" | "sqlx-unchained"), command @ ..] if !is_cargo => {
+            run(PgPool::open(&url()?).await?, *variant == "sqlx", command).await
+        }
+        ["sqlx-default", command @ ..] if !is_cargo => run(PgPool::connect(&url()?).await?, false, command).await,
+        [variant @ ("tokio-postgres" | "tokio-postgres-chained"), command @ ..] if !is_cargo => {
+            let pool = deadpool_postgres::Pool::open(&url()?).await?;
+            run(pool, *variant != "tokio-postgres", command).await
+        }
         ["fleet", variant, command @ ..] if !is_cargo => fleet::run(variant, command).await,
         ["chain", store, chains] if !is_cargo => chain::run(store, chains.parse()?).await,
         ["proxy", port] if !is_cargo => {
@@ -64,16 +68,12 @@ async fn main() -> Result {
     }
 }
 
-/// Has the options of `PostgresInbox::connect`, but the store takes it for the application's.
-async fn own_pool(url: &str) -> Result<PgPool> {
-    let options = PgPool::open(url).await?.options().clone();
-    Ok(options.connect(url).await?)
+fn url() -> Result<String> {
+    Ok(std::env::var("DATABASE_URL")?)
 }
 
-async fn run<P: Driver>(open: impl AsyncFn(&str) -> Result<P>, command: &[&str]) -> Result {
-    let url = std::env::var("DATABASE_URL")?;
-    let pool = open(&url).await?;
-    let mut store = pool.clone().store(&url)?;
+async fn run<P: Driver>(pool: P, is_chained: bool, command: &[&str]) -> Result {
+    let mut store = pool.clone().store(&url()?)?.chained_transactions(is_chained);
     if let ["writers", _, wakeups] = *command {
         store = store.wakeups(wakeups == "on");
     }

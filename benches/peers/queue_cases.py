@@ -123,7 +123,10 @@ def work_singly(queue: Queue, ours: str, count: int) -> Comparison:
         "Awa, defaults": queue.work([AWA, "default:record"], awa_filler, *single),
         "Awa, 256 workers": queue.work([AWA, "256:record"], awa_filler, *single),
     }
-    programs = drivers(ours) | {"ours, unchained": [ours, "sqlx-unchained"]}
+    programs = drivers(ours) | {
+        "sqlx, unchained": [ours, "sqlx-unchained"],
+        "tokio-postgres, chained": [ours, "tokio-postgres-chained"],
+    }
     own = {name: queue.work(program, [ours, "sqlx"], *single) for name, program in programs.items()}
     return Comparison("work, 1 per transaction, 16 at once", contenders(own), contenders(peers))
 
@@ -168,7 +171,7 @@ def drain_cases(stack: ExitStack, ours: str) -> list[Comparison]:
         return Comparison(title, [this], [other])
 
     def work(command: str, count: int, *more: int) -> Callable[[Command], Measure]:
-        return lambda program: queue.work(program, [earlier_build, "sqlx"], command, count, *more)
+        return lambda program: queue.work(program, program, command, count, *more)
 
     comparisons = [
         against_earlier("work, 1 per transaction, 16 at once", work("single", TOTAL * 3 // 20)),

@@ -212,7 +212,7 @@ impl<P> Builder<P> {
     /// The consumer returns the connection to the pool after 16 transactions or 100 ms. It does so earlier if the pool
     /// has no free connection, or if no message is ready.
     ///
-    /// Chaining works only with sqlx. It is not used with any of the following:
+    /// Chaining works with sqlx and tokio-postgres. It is not used with any of the following:
     ///
     /// - [strict transactions](Self::strict_transactions)
     /// - an isolation level above READ COMMITTED

@@ -50,6 +50,11 @@ impl Pool for deadpool_postgres::Pool {
         self.is_closed()
     }
 
+    fn allows_chain(&self) -> bool {
+        let status = self.status();
+        status.size + status.waiting < status.max_size + status.available && !self.is_closed()
+    }
+
     async fn open_spare(&self) -> Result<Option<SpareConnection>, BoxError> {
         if self.is_closed() {
             return Ok(None);

@@ -162,6 +162,35 @@ async fn request_that_waits_for_the_pool_gets_the_connection_at_the_next_commit(
     of_second_request.unwrap();
 }
 
+#[cfg(feature = "tokio-postgres")]
+#[tokio::test]
+async fn tokio_postgres_chains_on_request_while_its_pool_has_room() {
+    use inbox_postgres::PostgresInbox;
+
+    use crate::support::driver::{Driver, TokioPostgres};
+
+    let database = Database::new(1).await;
+    database.inbox().await;
+    let pool = TokioPostgres::connect(&postgres_url(), &[], 2).await.unwrap();
+    let builder = PostgresInbox::builder(pool.clone()).schema(&database.schema);
+    let [plain, chaining] = [builder.clone(), builder.chained_transactions(true)]
+        .map(|builder| Inbox::new(builder.build().unwrap(), "billing").unwrap());
+    let commit = async |inbox: &Inbox<PostgresInbox<TokioPostgres>>, mut tx| {
+        assert!(inbox.try_claim(&mut tx, id(unique_name())).await.unwrap().is_new());
+        inbox.store().commit_and_chain(tx, IDLE_LIMIT).await.unwrap()
+    };
+    let try_to_chain = async |inbox: &Inbox<PostgresInbox<TokioPostgres>>| {
+        commit(inbox, inbox.store().begin_limited(IDLE_LIMIT, None).await.unwrap().0).await
+    };
+    assert!(try_to_chain(&plain).await.is_none());
+
+    let next = Wait::seconds(180).find(async || try_to_chain(&chaining).await).await;
+    let (records, _) = database.counts().await;
+    let _last_connection = pool.get().await.unwrap();
+    assert!(commit(&chaining, next).await.is_none());
+    assert_eq!(database.counts().await.0, records + 1);
+}
+
 #[tokio::test]
 async fn is_off_above_read_committed() {
     let database = Database::new(1).await;
