@@ -326,8 +326,7 @@ oldest_dead, is_estimate, is_paused (null if unreadable), paused_since";
 
 const SHOW: &str = "\
 For each group, shows whether the message was processed, will be retried or is a dead letter, and
-why. The payload is stored only until the message is processed. A canceled job keeps its record,
-so it shows as processed although its handler never committed.
+why. The payload is stored only until the message is processed.
 
 For an HTTP request, use 'METHOD /PATH KEY' or 'METHOD /PATH KEY CALLER' as the ID.
 For a CloudEvent, use 'SOURCE ID'. While the event is pending, its id alone usually works too.
