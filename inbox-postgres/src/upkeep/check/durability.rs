@@ -1,4 +1,4 @@
-//! Finds the settings and tables that can lose commits or repeat effects, and therefore prevent startup.
+//! Finds the settings and tables that can lose commits, repeat effects or leak messages, and so prevent startup.
 
 use inbox_core::{Error, ErrorKind, Health, Result, Risk};
 
@@ -7,6 +7,10 @@ use super::probe::probe;
 use crate::driver::Pool;
 use crate::transaction::PostgresTx;
 use crate::upkeep::Maintenance;
+use crate::upkeep::sql::access::revoke_public_access;
+
+/// The value of a [`durability_column`](Maintenance::durability_column).
+type Settings = (bool, bool, Vec<String>, Option<String>, bool);
 
 impl<P: Pool> Maintenance<'_, P> {
     pub(crate) async fn check_durability(&self, health: &mut Health) -> Result<()> {
@@ -23,8 +27,9 @@ impl<P: Pool> Maintenance<'_, P> {
     pub(super) fn durability_column(&self) -> String {
         format!(
             "json_build_array(current_setting('fsync') = 'off', current_setting('synchronous_commit') = 'off',
-                 ARRAY({}), {HAS_CITUS})::text",
-            self.state.lookups.unlogged
+                 ARRAY({}), ({}), {HAS_CITUS})::text",
+            self.state.lookups.unlogged,
+            revoke_public_access(&self.db.names),
         )
     }
 
@@ -37,7 +42,7 @@ impl<P: Pool> Maintenance<'_, P> {
         health: &mut Health,
     ) -> Result<()> {
         let invalid = |error| Error::new(ErrorKind::Store, "the database returned invalid settings").with_source(error);
-        let (skips_fsync, commits_asynchronously, unlogged, has_citus): (bool, bool, Vec<String>, bool) =
+        let (skips_fsync, commits_asynchronously, unlogged, revoke, has_citus): Settings =
             serde_json::from_str(value).map_err(invalid)?;
         let risks = self.state.accepted_risks;
         if skips_fsync {
@@ -62,6 +67,15 @@ impl<P: Pool> Maintenance<'_, P> {
                 Risk::UnloggedTables,
                 &format!("the table {table} is unlogged: a crash of the server or a failover empties it"),
                 &format!("run ALTER TABLE {table} SET LOGGED"),
+            );
+        }
+        if let Some(revoke) = revoke {
+            risks.report(
+                health,
+                Risk::PublicAccess,
+                "the role anon or authenticated can use the inbox's tables: clients of the database's HTTP API can \
+                 read payloads, or add, drop and repeat messages",
+                &format!("make sure that your services have their own grants, and run {revoke}"),
             );
         }
         if has_citus {

@@ -106,7 +106,7 @@ impl LookupsSql {
 }
 
 /// Returns a query for a table and its partitions. A partitioned table stores no rows itself.
-fn parts(table: &str) -> String {
+pub(super) fn parts(table: &str) -> String {
     let table = regclass(table);
     format!("SELECT relid FROM pg_partition_tree({table}) UNION SELECT {table}")
 }
