@@ -253,7 +253,8 @@ async fn deferred_requests_share_a_run() {
             request(&inbox, thumbnail().after(2 * MINUTE)).await;
         }
         if has_kit {
-            TestKit::new(&inbox, routes(&inbox)).advance(5 * MINUTE).await.unwrap();
+            let delivered = TestKit::new(&inbox, routes(&inbox)).advance(5 * MINUTE).await;
+            assert_eq!(delivered.unwrap().failed, 0);
         } else {
             consume(&inbox, async {}).await;
         }

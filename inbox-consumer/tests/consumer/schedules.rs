@@ -119,7 +119,7 @@ async fn schedule_catches_up_after_a_weekend_without_its_process_unless_it_was_c
                 .await
                 .unwrap()
                 .unwrap();
-            deploy(&inbox, None, 80 * MINUTE).await;
+            deploy(&inbox, None, 90 * MINUTE).await;
         }
         deploy(&inbox, Some(&schedule), MINUTE).await;
         let missed = (20..=61 * 60 + 40).step_by(20).filter(|_| !is_canceled);
