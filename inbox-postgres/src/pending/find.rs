@@ -21,6 +21,9 @@ impl<P: Pool> PendingTable<'_, P> {
         let texts: Vec<String> = keys.iter().map(|key| stored_key(key)).collect();
         let query = self.group_query(&self.sql.messages.blocked_keys, group).bind(texts);
         let blocked: HashSet<String> = values(tx.rows(query).await?)?;
+        if blocked.is_empty() {
+            return Ok(Vec::new());
+        }
         let is_blocked = |key: &&String| blocked.contains(&stored_key(key));
         Ok(keys.iter().filter(is_blocked).cloned().collect())
     }
