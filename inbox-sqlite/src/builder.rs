@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use inbox_core::{Error, ErrorKind, Result, blocking};
 use rusqlite::Connection;
@@ -11,7 +11,7 @@ use rusqlite::limits::Limit;
 use tokio::sync::Mutex;
 
 use crate::connection::files::Files;
-use crate::connection::{query_value, recovery, wal};
+use crate::connection::{recovery, wal};
 use crate::schema::DEFAULT_NAME;
 use crate::transaction::{Hooks, LockYielder, Renewals, Session};
 use crate::url;
@@ -163,7 +163,7 @@ impl Builder {
         let configure = || {
             // Without `fullfsync`, macOS does not flush the drive's write cache. Other systems ignore the pragma.
             connection.execute_batch("PRAGMA synchronous = FULL; PRAGMA fullfsync = ON")?;
-            let mode = self.set_wal_mode(&connection)?;
+            let mode = wal::enable(&connection, self.busy_timeout)?;
             connection.execute_batch("PRAGMA schema_version")?; // the first read creates the write-ahead log
             wal::set_sizes(&connection)?;
             Ok(mode)
@@ -178,20 +178,6 @@ impl Builder {
         }
         recovery::sync_log_once(&connection)?;
         Ok(connection)
-    }
-
-    /// Enables WAL mode and returns the resulting journal mode. Retries while the database is locked, because SQLite
-    /// does not apply the busy timeout to this pragma.
-    fn set_wal_mode(&self, connection: &Connection) -> rusqlite::Result<String> {
-        let start = Instant::now();
-        loop {
-            match query_value(connection, "PRAGMA journal_mode = wal", []) {
-                Err(error) if error::kind_of(&error) == ErrorKind::Busy && start.elapsed() < self.busy_timeout => {
-                    std::thread::sleep(Duration::from_millis(5));
-                }
-                mode => return mode,
-            }
-        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Helpers for running statements on a connection and for monitoring its files.
 
 pub(crate) mod attached;
+pub(crate) mod durability;
 pub(crate) mod files;
 pub(crate) mod recovery;
 pub(crate) mod wal;

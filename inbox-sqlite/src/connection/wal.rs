@@ -1,6 +1,12 @@
-//! Size settings for the write-ahead log (WAL).
+//! Enables the write-ahead log (WAL), and sets its size.
 
+use std::time::{Duration, Instant};
+
+use inbox_core::ErrorKind;
 use rusqlite::{Connection, Result};
+
+use super::query_value;
+use crate::error;
 
 /// The WAL size at which SQLite runs a checkpoint, which copies the changed pages into the database file.
 ///
@@ -18,6 +24,20 @@ pub(crate) const WARNING_SIZE: u64 = 64 << 20;
 
 const DEFAULT_CHECKPOINT_PAGES: u32 = 1_000;
 const DEFAULT_PAGE_SIZE: u32 = 4_096;
+
+/// Enables WAL mode and returns the resulting journal mode. Retries while the database is locked, because SQLite does
+/// not apply the busy timeout to this pragma.
+pub(crate) fn enable(connection: &Connection, busy_timeout: Duration) -> Result<String> {
+    let start = Instant::now();
+    loop {
+        match query_value(connection, "PRAGMA journal_mode = wal", []) {
+            Err(error) if error::kind_of(&error) == ErrorKind::Busy && start.elapsed() < busy_timeout => {
+                std::thread::sleep(Duration::from_millis(5));
+            }
+            mode => return mode,
+        }
+    }
+}
 
 /// Sets the WAL checkpoint threshold and size limit. Keeps a non-default `wal_autocheckpoint`, because backup tools may
 /// rely on the application's setting.

@@ -5,7 +5,7 @@ use std::fmt;
 use inbox_core::for_consumers::Enqueuing;
 use inbox_core::for_consumers::timers::{Rest, TimerChange};
 use inbox_core::{
-    Cancellation, Claim, ConsumerGroup, Delivery, Enqueued, Key, MessageId, NewMessage, Resolution, Result,
+    Cancellation, Claim, ConsumerGroup, Delivery, Enqueued, Key, MessageId, NewMessage, Resolution, Result, Risk,
     SchemaVersion, Timer, check_name,
 };
 use rusqlite::{Connection, Transaction};
@@ -50,14 +50,15 @@ const MAX_NAME_BYTES: usize = 63;
 /// - Begin transactions with [`Immediate`](rusqlite::TransactionBehavior::Immediate). If another connection writes
 ///   after a deferred transaction has read, the claim fails with
 ///   [`ErrorKind::Conflict`](inbox_core::ErrorKind::Conflict), regardless of the busy timeout.
-/// - Enable WAL mode, and keep `synchronous` at its default, `FULL`. Otherwise, a power failure can undo the commit of
-///   an acknowledged message. On macOS, also enable `fullfsync`.
+/// - Use WAL mode, and keep `synchronous` at its default, `FULL`. Otherwise, a power failure can undo the commit of an
+///   acknowledged message. [`setup`](Self::setup) checks both on its connection. On macOS, also enable `fullfsync`.
 /// - Write your changes to the database file that contains the inbox, because SQLite does not commit attached files
 ///   atomically in WAL mode. `SqliteTable` logs a warning, once, if it finds an attached file.
 #[derive(Debug)]
 pub struct SqliteTable {
     pub(crate) sql: Statements,
     pub(crate) attached: AttachedFiles,
+    pub(crate) accepted_risks: Vec<Risk>,
 }
 
 impl SqliteTable {
@@ -80,7 +81,16 @@ impl SqliteTable {
         Self {
             sql: Statements { names, claims, pending },
             attached: AttachedFiles::default(),
+            accepted_risks: Vec::new(),
         }
+    }
+
+    /// Lets [`setup`](Self::setup) succeed although the connection's settings carry this risk. By default, no risk is
+    /// accepted.
+    #[must_use]
+    pub fn accept_risk(mut self, risk: Risk) -> Self {
+        self.accepted_risks.push(risk);
+        self
     }
 
     /// Claims a message in `tx`.

@@ -4,7 +4,7 @@ use inbox_core::{Result, SchemaVersion};
 use rusqlite::{Connection, TransactionBehavior};
 
 use super::migrations::{self, NEW_COLUMNS};
-use crate::connection::query_value;
+use crate::connection::{durability, query_value};
 use crate::schema::has_column;
 use crate::store::{SqliteTable, Statements};
 use crate::{checkpoints, error};
@@ -54,11 +54,21 @@ impl SqliteTable {
     /// Creates the inbox's tables, or migrates them from an older [`SchemaVersion`]. It is safe to call this on every
     /// startup, even from several processes at once.
     ///
+    /// SQLite's default settings are not durable. If the connection has them and the tables do not exist yet, this
+    /// switches the file to WAL mode, as [`SqliteInbox::open`](crate::SqliteInbox::open) does.
+    ///
     /// # Errors
     ///
-    /// Returns [`Schema`](inbox_core::ErrorKind::Schema) if a table is incompatible or too new, and
+    /// Returns [`UnsafeServer`](inbox_core::ErrorKind::UnsafeServer) if the connection's settings can lose commits,
+    /// [`Schema`](inbox_core::ErrorKind::Schema) if a table is incompatible or too new, and
     /// [`Busy`](inbox_core::ErrorKind::Busy) if another connection is writing for longer than the busy timeout.
     pub fn setup(&self, connection: &mut Connection) -> Result<()> {
+        // An existing deployment may depend on its journal mode, for example on a network file system or for backups
+        // that copy one file, so its operator must decide.
+        if self.sql.version(connection).map_err(error::could_not(SETUP))?.is_none() {
+            durability::replace_defaults(connection).map_err(error::could_not(SETUP))?;
+        }
+        durability::require(connection, &self.accepted_risks)?;
         // `is_set_up` scans all pending messages, so run it before taking the write lock.
         let is_set_up = is_set_up(&self.sql, connection).map_err(error::could_not(SETUP))?;
         if is_set_up && checkpoints::has_table(connection, &self.sql.names) {

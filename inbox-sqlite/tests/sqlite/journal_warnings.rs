@@ -11,7 +11,7 @@ use crate::id;
 fn warning_for_duplicate(mut connection: Connection) -> String {
     let (logs, _guard) = Logs::warnings();
     let (table, group) = (SqliteTable::default(), ConsumerGroup::new("billing").unwrap());
-    table.setup(&mut connection).unwrap();
+    connection.execute_batch(&table.setup_sql()).unwrap();
     for is_new in [true, false] {
         let tx = connection.transaction().unwrap();
         assert_eq!(table.try_claim_in(&tx, &group, id("a")).unwrap().is_new(), is_new);

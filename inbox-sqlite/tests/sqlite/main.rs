@@ -20,6 +20,7 @@ mod purge;
 mod released;
 mod schema;
 mod timeouts;
+mod unsafe_settings;
 mod upgrade;
 
 use database::Database;

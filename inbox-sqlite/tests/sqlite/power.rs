@@ -115,6 +115,37 @@ fn answers_of_a_table_are_durable_on_each_new_connection() {
 }
 
 #[test]
+fn commit_on_a_default_connection_is_durable_only_after_setup() {
+    let Some(Machine { disk, .. }) = &Machine::new() else {
+        return;
+    };
+    let table = SqliteTable::default();
+    for runs_setup in [false, true] {
+        let path = disk.path().join(format!("{runs_setup}.db"));
+        let mut connection = Connection::open(&path).unwrap();
+        connection.execute_batch("CREATE TABLE effects (name TEXT)").unwrap();
+        if runs_setup {
+            table.setup(&mut connection).unwrap();
+        } else {
+            connection.execute_batch(&table.setup_sql()).unwrap();
+        }
+        drop(connection);
+        disk.sync();
+
+        let mut connection = Connection::open(&path).unwrap();
+        let tx = connection.transaction().unwrap();
+        assert!(table.try_claim_in(&tx, &GROUP, id("a")).unwrap().is_new());
+        tx.execute("INSERT INTO effects VALUES ('a')", []).unwrap();
+        tx.commit().unwrap();
+        disk.cut_power(|| drop(connection));
+
+        let connection = Connection::open(&path).unwrap();
+        let effects = connection.query_row("SELECT count(*) FROM effects", [], |row| row.get(0));
+        assert_eq!(effects, Ok(u32::from(runs_setup)));
+    }
+}
+
+#[test]
 fn duplicates_warn_once_per_file_with_another_journal() {
     let folder = tempfile::tempdir().unwrap();
     for (mode, warnings) in [("wal", 0), ("delete", 1), ("truncate", 1)] {
@@ -122,6 +153,7 @@ fn duplicates_warn_once_per_file_with_another_journal() {
         for delivery in 0..4 {
             let mut connection = Connection::open(folder.path().join(mode)).unwrap();
             connection.pragma_update(None, "journal_mode", mode).unwrap();
+            connection.pragma_update(None, "synchronous", "EXTRA").unwrap();
             let table = SqliteTable::default();
             table.setup(&mut connection).unwrap();
             let tx = connection.transaction().unwrap();
