@@ -56,6 +56,13 @@ const fn is_login_failure(code: Code) -> bool {
     matches!(code, Code::Authentication | Code::SaslAuthenticationFailed | Code::SSL)
 }
 
+/// Returns whether an error produced by [`from_consumer`] is a failed login.
+pub(crate) fn is_failed_login(error: &Error) -> bool {
+    error
+        .downcast_ref()
+        .is_some_and(|cause| is_login_failure(code_of(cause)))
+}
+
 pub(crate) fn is_topic_specific(error: &KafkaError) -> bool {
     matches!(
         error.rdkafka_error_code(),
@@ -109,7 +116,10 @@ pub(crate) fn from_consumer(error: &KafkaError, reason: &str) -> Failure {
             ErrorKind::Broker,
             "set the group's offsets, or remove `auto.offset.reset`",
         ),
-        code if is_login_failure(code) => (ErrorKind::Denied, "check the credentials and certificates"),
+        code if is_login_failure(code) => (
+            ErrorKind::Denied,
+            "if this lasts, check the credentials and certificates",
+        ),
         _ if is_permission_denied(error) => (
             ErrorKind::Denied,
             "give the user the permission `Read` on the topics and the group",

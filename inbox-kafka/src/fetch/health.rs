@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use inbox_core::{Error, ErrorKind};
 
-use crate::error::Failure;
+use crate::error::{Failure, is_failed_login};
 
 /// An outage can end only after this much time without errors. librdkafka retries rejected requests at shorter
 /// intervals, so a problem that persists causes another error before the time is up.
@@ -23,10 +23,14 @@ const ERROR_FREE_TIME: Duration = Duration::from_secs(3);
 /// request to join the group may also still be in flight, and fail later.
 const ERROR_FREE_TIME_WITHOUT_PARTITIONS: Duration = Duration::from_secs(30);
 
-/// At startup, a non-retryable error such as an authentication failure stops the consumer only if it lasts this long.
-/// The error may be temporary: librdkafka reports an authentication failure even if the connection merely dropped
-/// during the handshake.
+/// At startup, a non-retryable error such as a missing permission stops the consumer only if it lasts this long.
 const REJECTION_GRACE_PERIOD: Duration = Duration::from_secs(5);
+
+/// How long the fault monitor has, after a failed login, to prove the credentials by passing an inspection.
+///
+/// librdkafka reports a timeout or a dropped connection during the handshake with the same code as a wrong password.
+/// This period covers its longest default reconnect backoff, 10 seconds, and one inspection.
+const LOGIN_GRACE_PERIOD: Duration = Duration::from_secs(15);
 
 /// Minimum interval between log warnings during one outage.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
@@ -38,6 +42,8 @@ pub(crate) struct Health {
     quiet_since: Option<Instant>,
     /// Start time of the fault monitor's latest successful inspection.
     inspected_at: Option<Instant>,
+    /// When logins began to fail. `None` unless the latest [`Failure::Cause`] is a failed login.
+    login_failed_at: Option<Instant>,
     /// Whether Kafka has ever accepted this consumer.
     has_worked: bool,
 }
@@ -78,7 +84,12 @@ impl Health {
         // Returning a non-retryable error, such as a rejected login, can stop the consumer. We want that only if the
         // settings are wrong, meaning that Kafka has never accepted this consumer and the error has outlasted the grace
         // period. Otherwise a Kafka node may just be restarting, so report the error as temporary.
-        if error.is_retryable() || (!self.has_worked && now >= *began_at + REJECTION_GRACE_PERIOD) {
+        let is_rejected = match self.login_failed_at {
+            // The fault monitor logs in with the same credentials.
+            Some(failed_at) => self.inspected_at.is_none() && now >= failed_at + LOGIN_GRACE_PERIOD,
+            None => now >= *began_at + REJECTION_GRACE_PERIOD,
+        };
+        if error.is_retryable() || (!self.has_worked && is_rejected) {
             return Some(error.clone());
         }
         Some(Error::new(ErrorKind::Unavailable, error.to_string()))
@@ -99,6 +110,9 @@ impl Health {
     }
 
     pub(crate) fn fail(&mut self, failure: Failure, now: Instant) {
+        if let Failure::Cause(error) = &failure {
+            self.login_failed_at = is_failed_login(error).then_some(self.login_failed_at.unwrap_or(now));
+        }
         let (cause, began_at, warned_at) = match &mut self.state {
             State::Failing {
                 cause,

@@ -8,11 +8,11 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use inbox_consumer::{Broker, FetchLimit};
 use inbox_core::{BoxError, ErrorKind};
 use inbox_kafka::{Kafka, KafkaPublisher, Token};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::protocols::{Protocol, with_both_protocols};
 use crate::server::{log_in, use_sasl, use_tls};
-use crate::support::{WAIT, failure, fetch, numbers, publish};
+use crate::support::{Topic, WAIT, failure, fetch, numbers, publish, receive};
 
 #[test]
 fn wrong_password_or_unknown_certificate_stops_the_consumer() {
@@ -31,6 +31,41 @@ fn wrong_password_or_unknown_certificate_stops_the_consumer() {
             .await;
         }
     });
+}
+
+/// librdkafka reports this like a wrong password. The server delays the join beyond all grace periods.
+#[tokio::test]
+async fn interrupted_handshake_does_not_stop_a_starting_consumer() {
+    const MOMENT: Duration = Duration::from_millis(500);
+    inbox_kafka::init_openssl();
+    let server = inbox_test_servers::Kafka::start_with(
+        "listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,PROXIED:SASL_PLAINTEXT,SECOND:PLAINTEXT
+        sasl.enabled.mechanisms=PLAIN
+        listener.name.proxied.plain.sasl.jaas.config=\
+            org.apache.kafka.common.security.plain.PlainLoginModule required user_billing=\"secret\";
+        group.initial.rebalance.delay.ms=20000",
+    );
+    let (mut topic, proxy) = (Topic::at(&server.address()), server.proxy());
+    server.create_topic(&topic.name, 1, &[]);
+    topic.fill(0..1, 1).await;
+    topic
+        .config
+        .set("bootstrap.servers", format!("127.0.0.1:{}", proxy.port()))
+        .set("security.protocol", "sasl_plaintext")
+        .set("sasl.mechanism", "PLAIN")
+        .set("sasl.username", "billing")
+        .set("sasl.password", "secret")
+        .set("reconnect.backoff.max.ms", "200");
+    let broker = topic.broker();
+    WAIT.eventually("a failed login", async || {
+        // The proxy may hit the fault monitor's handshake instead, so make all clients reconnect each time.
+        proxy.cut();
+        proxy.drop_answer_to(b"PLAIN", MOMENT);
+        let fetched = timeout(MOMENT, broker.fetch(1)).await;
+        matches!(fetched, Ok(Err(error)) if error.to_string().contains("handshake failed"))
+    })
+    .await;
+    assert_eq!(numbers(&receive(&broker, 1).await), [0]);
 }
 
 #[tokio::test]
