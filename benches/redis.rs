@@ -37,7 +37,8 @@ fn main() {
 }
 
 async fn connect(server: &Redis) -> (Inbox<RedisInbox>, MultiplexedConnection) {
-    let store = RedisInbox::connect(server.url()).await.unwrap();
+    let builder = RedisInbox::builder().accept_risk(inbox::Risk::LossOnCrash);
+    let store = builder.connect(server.url()).await.unwrap();
     store.setup().await.unwrap();
     let client = Client::open(server.url()).unwrap();
     let config = AsyncConnectionConfig::new().set_response_timeout(None);

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 #[cfg(doc)]
 use inbox_core::ErrorKind;
-use inbox_core::store::internal::AcceptedRisks;
-use inbox_core::{BoxError, Error, Result, Risk, check_name};
+use inbox_core::store::internal::{AcceptedRisks, reject_faults};
+use inbox_core::{BoxError, Error, Health, InboxStore, Result, Risk, check_name};
 
 use crate::connection::{Credentials, Database, IntoServers, Pool, Servers};
 use crate::pending::PendingStore;
@@ -29,7 +29,8 @@ impl RedisInbox {
     ///
     /// Returns [`ErrorKind::InvalidInput`] if the URL is invalid or names a database that the server lacks,
     /// [`ErrorKind::Unavailable`] if the server does not respond, and [`ErrorKind::Denied`] if it rejects the
-    /// credentials or is in protected mode.
+    /// credentials or is in protected mode. Returns [`ErrorKind::UnsafeServer`] if the server's settings can lose or
+    /// repeat effects, as Redis's defaults do, unless you [accept the risk](Builder::accept_risk).
     pub async fn connect(url: impl IntoServers) -> Result<Self> {
         Self::builder().connect(url).await
     }
@@ -150,8 +151,8 @@ impl Builder {
         self
     }
 
-    /// Lets [`Inbox::setup`](inbox_core::Inbox::setup), consumers and relays start although the server's settings carry
-    /// this risk. Call this once for each risk. By default, no risk is accepted.
+    /// Lets the store connect, and [`Inbox::setup`](inbox_core::Inbox::setup), consumers and relays start, although the
+    /// server's settings carry this risk. Call this once for each risk. By default, no risk is accepted.
     ///
     /// Use it for a development server, or for a hosted service that protects your data in another way. The health
     /// check then reports the setting as a warning.
@@ -181,6 +182,19 @@ impl Builder {
     /// Returns the same errors as [`connect`](Self::connect). Also returns [`ErrorKind::InvalidInput`] for a cluster if
     /// the [prefix](Self::prefix) has no hash tag.
     pub async fn connect_to(self, servers: &Servers) -> Result<RedisInbox> {
+        let store = self.connect_unchecked(servers).await?;
+        // Redis has no tables, so an application may never call `setup`, which checks the settings too.
+        let mut health = Health::new();
+        if let Err(error) = store.check_durability(&mut health).await {
+            // A consumer waits for a server that is loading its data or blocked by a script, so we must not fail here.
+            tracing::debug!(%error, "cannot check all of the server's settings");
+        }
+        reject_faults(&health)?;
+        Ok(store)
+    }
+
+    /// Connects even if the server's settings are unsafe.
+    pub(crate) async fn connect_unchecked(&self, servers: &Servers) -> Result<RedisInbox> {
         let prefix = self.prefix.clone();
         check_name("prefix", &prefix, 255)?;
         if servers.is_cluster() && split_at_tag(&prefix).is_none() {

@@ -61,7 +61,7 @@
 //!   have acknowledged their messages already. [Checkpoints](inbox_core::Checkpoint) can recover those messages from a
 //!   log-based broker, but not from a queue.
 //! - The server needs `appendonly yes` and `appendfsync always`, and must not evict the inbox's keys. Other settings,
-//!   including Redis's defaults, [prevent startup](Builder::accept_risk).
+//!   including Redis's defaults, [make connecting fail](Builder::accept_risk).
 //! - Redis does not roll back. See [`RedisTx`].
 //! - A transaction can claim at most 1,000 messages. `process_batch` splits larger batches automatically.
 //! - On Redis Cluster, all keys of a transaction must map to the same hash slot. Use [`Builder::prefix`] to set a hash

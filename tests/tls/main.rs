@@ -37,7 +37,7 @@ fn connects_to_redis(application: &Application) {
         ["--tls-key-file", &both],
         ["--tls-auth-clients", "no"],
     ];
-    let _server = Redis::start(settings.as_flattened());
+    let _server = Redis::start(&[settings.as_flattened(), &Redis::DURABLE].concat());
     application.works_only_with(&format!("rediss://127.0.0.1:{port}"), &certificates);
 }
 

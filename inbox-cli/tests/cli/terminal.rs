@@ -190,7 +190,7 @@ fn watching_refreshes_in_place() {
 
 #[test]
 fn watching_continues_after_an_outage() {
-    let mut server = Redis::start(&[]);
+    let mut server = Redis::start(&Redis::DURABLE);
     let store = Store::new(server.url());
     store.process("billing", &["a"]);
     let mut watch = store.inbox(["stats", "--watch", "--json"]);

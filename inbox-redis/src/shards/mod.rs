@@ -106,9 +106,9 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`connect_to`](Self::connect_to).
+    /// Returns the same errors as [`connect_to`](Self::connect_to), except [`ErrorKind::UnsafeServer`].
     pub async fn find_shards(self, servers: &Servers) -> Result<Shards> {
-        let root = self.clone().connect_to(servers).await?;
+        let root = self.connect_unchecked(servers).await?;
         let count = match StoredSchema::read(&root.db).await {
             // We cannot read the shard count, and retrying would not help. Connect anyway, assuming a single shard, so
             // that the operator can run `Upkeep::check` to diagnose the error. The store reads the count again before

@@ -57,7 +57,8 @@ async fn read_info(db: &Database) -> Result<Option<InfoDict>> {
 
 pub(super) async fn report(guards: &Guards, info: &InfoDict, risks: AcceptedRisks, health: &mut Health) -> Result<()> {
     report_eviction(info, guards.db.has_ttls(), risks, health);
-    if info.get("aof_enabled") == Some(0_u8) {
+    // Redis turns `aof_enabled` off while it loads the append-only file.
+    if info.get("aof_enabled") == Some(0_u8) && info.get("loading") != Some(1_u8) {
         // Both steps are needed. `CONFIG SET` does not outlast a restart, and a server that starts with `appendonly`
         // but has no append-only file yet ignores its snapshot.
         risks.report(

@@ -41,7 +41,7 @@ async fn restart_and_promotion_change_the_timeline() {
     assert!(!swap(&inbox, &first, "2").await);
 
     // This primary refuses to replicate without its password.
-    let other = Redis::start(&[]);
+    let other = Redis::start(&Redis::DURABLE);
     other.run("CONFIG SET requirepass secret");
     server.run(&format!("REPLICAOF 127.0.0.1 {}", other.port()));
     let error = inbox.store().read_checkpoints(inbox.group(), "").await.unwrap_err();
@@ -54,7 +54,7 @@ async fn restart_and_promotion_change_the_timeline() {
 /// The replaced primary keeps its clients, and still accepts their commits.
 #[tokio::test]
 async fn connections_to_a_replaced_primary_are_not_used_after_the_timeline_has_changed() {
-    let (old, new) = (Redis::start(&[]), Redis::start(&[]));
+    let (old, new) = (Redis::start(&Redis::DURABLE), Redis::start(&Redis::DURABLE));
     let database = Database::on(&new.url()).await;
     let (proxy, url) = proxy_before(&old.url());
     let inbox = database.inbox_with(RedisInbox::builder(), &url).await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use inbox_core::{
     AfterUpdate, BoxError, Delivery, Error, ErrorKind, Inbox, NewMessage, Outcome, Pending, PendingMessage,
-    PendingState, Transactions, Update,
+    PendingState, Risk, Transactions, Update,
 };
 use inbox_redis::redis::cmd;
 use inbox_redis::{RedisInbox, RedisTx};
@@ -244,7 +244,8 @@ async fn answer_is_replaced_despite_an_error_that_a_script_catches() {
 async fn server_without_info_commits_and_reports_failed_commands() {
     let without = ["--rename-command", "INFO", ""];
     let server = Redis::start(&[&Redis::DURABLE[..], &without].concat());
-    let database = Database::on(&server.url()).await;
+    let accepting = RedisInbox::builder().accept_risk(Risk::NonAtomicCommit);
+    let database = Database::with(accepting, &server.url()).await;
     let inbox = &database.inbox;
     assert_eq!(database.process(inbox, "b").await.unwrap(), Outcome::Processed(()));
     assert!(matches!(database.process(inbox, "b").await, Ok(Outcome::Duplicate(_))));

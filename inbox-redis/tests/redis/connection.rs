@@ -56,7 +56,7 @@ async fn check_fails_in_time_if_the_server_does_not_answer() {
 
 #[tokio::test]
 async fn connections_to_an_old_primary_are_replaced_after_a_failover() {
-    let old = Redis::start(&[]);
+    let old = Redis::start(&Redis::DURABLE);
     let database = Database::new().await;
     let (proxy, url) = proxy_before(&old.url());
     let inbox = database.inbox_with(RedisInbox::builder(), &url).await;
@@ -175,7 +175,7 @@ async fn invalid_urls_and_options_are_errors() {
 
 #[tokio::test]
 async fn sentinel_and_primary_each_get_their_own_credentials() {
-    let (primary, sentinel) = (Redis::start(&[]), Redis::start(&["--sentinel"]));
+    let (primary, sentinel) = (Redis::start(&Redis::DURABLE), Redis::start(&["--sentinel"]));
     sentinel.run(&format!("SENTINEL MONITOR main 127.0.0.1 {} 1", primary.port()));
     let is_monitored = async || sentinel.run("SENTINEL MASTER main").contains("\nflags\nmaster\n");
     crate::WAIT.eventually("the primary", is_monitored).await;

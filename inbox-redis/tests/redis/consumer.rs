@@ -42,7 +42,7 @@ async fn records_last_for_the_consumers_retention() {
 #[tokio::test]
 async fn refused_writes_cost_no_attempt() {
     // This server refuses to replicate without its password.
-    let other = Redis::start(&[]);
+    let other = Redis::start(&Redis::DURABLE);
     other.run("CONFIG SET requirepass secret");
     let replicate = format!("REPLICAOF 127.0.0.1 {}", other.port());
     tokio::join!(

@@ -33,7 +33,7 @@ async fn message_goes_to_the_shard_of_its_transaction() {
 
 #[tokio::test]
 async fn full_batch_can_enqueue_a_message_unless_it_is_too_large() {
-    let server = Redis::start(&["--proto-max-bulk-len", "2mb"]);
+    let server = Redis::start(&[&Redis::DURABLE[..], &["--proto-max-bulk-len", "2mb"]].concat());
     let inbox = Database::on(&server.url()).await.inbox;
     let batch: Vec<Delivery> = (0..1_000).map(|number| id(&number.to_string()).into()).collect();
     let mut tx = inbox.store().begin().await.unwrap();
@@ -118,7 +118,7 @@ async fn commit_after_a_cancellation_has_the_message_or_fails() {
 /// The time of `WATCH` grows with the square of the number of keys, and blocks the server.
 #[tokio::test]
 async fn too_many_new_messages_are_refused_before_their_keys_are_watched() {
-    let server = Redis::start(&[]);
+    let server = Redis::start(&Redis::DURABLE);
     let database = Database::on(&server.url()).await;
     let patient = RedisInbox::builder().timeout(Duration::from_secs(600));
     let inbox = database.inbox_with(patient, &database.url).await;

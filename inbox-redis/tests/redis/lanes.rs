@@ -102,7 +102,7 @@ async fn names_with_colons_do_not_mix_lanes_of_different_groups() {
 
 #[tokio::test]
 async fn ordering_key_is_handed_over_across_lanes_and_listeners_are_told() {
-    let server = Redis::start(&[]);
+    let server = Redis::start(&Redis::DURABLE);
     let database = Database::on(&server.url()).await;
     let (inbox, store, group) = (&database.inbox, database.inbox.store(), database.inbox.group());
     let notifications = |calls: u8| {
@@ -133,7 +133,7 @@ async fn ordering_key_is_handed_over_across_lanes_and_listeners_are_told() {
 /// Counts the commands that the server runs, including those in scripts.
 #[tokio::test]
 async fn work_does_not_grow_with_the_messages_or_lanes_that_are_not_requested() {
-    let server = Redis::start(&[]);
+    let server = Redis::start(&Redis::DURABLE);
     let mut work = Vec::new();
     for backlog in [30, 300] {
         let database = Database::on(&server.url()).await;

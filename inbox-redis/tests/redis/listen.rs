@@ -50,7 +50,7 @@ async fn enqueue(inbox: &Inbox<RedisInbox>, name: &str, delay: Duration) {
 
 #[tokio::test]
 async fn groups_share_a_connection_that_ends_with_the_last_listener() {
-    let server = Redis::start(&[]);
+    let server = Redis::start(&Redis::DURABLE);
     let database = Database::on(&server.url()).await;
     let connections = || server.run("CLIENT LIST TYPE pubsub").matches("addr=").count() / 2;
     for protocol in ["resp2", "resp3"] {
@@ -157,7 +157,7 @@ async fn without_channels_or_their_commands_enqueuing_works_and_check_warns() {
 
 #[tokio::test]
 async fn subscriptions_end_after_their_listeners() {
-    let server = Redis::start(&[]);
+    let server = Redis::start(&Redis::DURABLE);
     let store = Arc::new(RedisInbox::connect(server.url()).await.unwrap());
     let channels = || server.run("PUBSUB CHANNELS").lines().count();
     let lasting = Listener::start(store.clone(), "lasting");
@@ -175,7 +175,7 @@ async fn subscriptions_end_after_their_listeners() {
 
 #[tokio::test]
 async fn listeners_work_for_a_user_who_may_not_unsubscribe() {
-    let server = Redis::start(&[]);
+    let server = Redis::start(&Redis::DURABLE);
     server.run("ACL SETUSER default -unsubscribe");
     let store = Arc::new(RedisInbox::connect(server.url()).await.unwrap());
     let [lasting, ending] = ["lasting", "ending"].map(|group| Listener::start(store.clone(), group));

@@ -74,8 +74,12 @@ impl Database {
     }
 
     async fn on(url: &str) -> Self {
+        Self::with(RedisInbox::builder(), url).await
+    }
+
+    async fn with(builder: Builder, url: &str) -> Self {
         let prefix = unique_name();
-        let store = RedisInbox::builder().prefix(&prefix).connect(url).await.unwrap();
+        let store = builder.prefix(&prefix).connect(url).await.unwrap();
         let client = Client::open(url).unwrap();
         let patient = AsyncConnectionConfig::new()
             .set_connection_timeout(None)

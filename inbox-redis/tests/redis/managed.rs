@@ -16,8 +16,9 @@ use crate::{Database, WAIT, id, proxy_before};
 
 #[tokio::test]
 async fn server_without_appendonly_stops_neither_the_trials_nor_the_probe() {
-    let server = Redis::start(&["--appendonly", "no", "--rename-command", "CONFIG", "HIDDEN"]);
+    let server = Redis::start(&["--appendonly", "yes", "--rename-command", "CONFIG", "HIDDEN"]);
     let database = Database::on(&server.url()).await;
+    database.run_words("HIDDEN SET appendonly no").await;
     database.run_words("ACL SETUSER default resetchannels").await;
     database.inbox.pause().await.unwrap();
     let health = database.inbox.check().await.unwrap();
@@ -73,8 +74,10 @@ async fn consume_one(inbox: &Inbox<RedisInbox>) -> Result<()> {
 async fn server_that_forbids_info_in_scripts_is_blamed_instead_of_the_user() {
     let server = Redis::start(&Redis::DURABLE);
     let (from, to) = ("redis.pcall('INFO'", "redis.pcall('AUTH'");
-    let inbox = with_changed_scripts(RedisInbox::builder(), &server, from, to).await;
-    assert_eq!(consume_one(&inbox).await.unwrap_err().kind(), ErrorKind::UnsafeServer);
+    let (proxy, url) = proxy_before(&server.url());
+    proxy.rewrite_statement(from, to);
+    let error = RedisInbox::connect(url).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::UnsafeServer, "{error}");
 
     let accepting = RedisInbox::builder().accept_risk(Risk::NonAtomicCommit);
     let inbox = with_changed_scripts(accepting, &server, from, to).await;
@@ -165,7 +168,7 @@ async fn consumer_and_listener_continue_with_a_new_token() {
 
 #[tokio::test]
 async fn nodes_of_a_cluster_get_the_token() {
-    let server = Redis::start(&["--cluster-enabled", "yes"]);
+    let server = Redis::start(&[&Redis::DURABLE[..], &["--cluster-enabled", "yes"]].concat());
     let database = Database::on(&server.url()).await;
     database.run_words("CLUSTER ADDSLOTSRANGE 0 16383").await;
     database.run_words("ACL SETUSER shop on >token ~* +@all").await;

@@ -16,7 +16,7 @@ async fn statistic(database: &Database, name: &str) -> u64 {
 #[tokio::test]
 async fn server_that_refuses_writes_is_unavailable() {
     // The other server refuses to replicate without its password.
-    let (server, other) = (Redis::start(&[]), Redis::start(&[]));
+    let (server, other) = (Redis::start(&Redis::DURABLE), Redis::start(&Redis::DURABLE));
     other.run("CONFIG SET requirepass secret");
     let replicate = format!("REPLICAOF 127.0.0.1 {}", other.port());
     let database = Database::on(&server.url()).await;
@@ -55,7 +55,7 @@ async fn server_that_refuses_writes_is_unavailable() {
 
 #[tokio::test]
 async fn server_without_free_connections_is_unavailable() {
-    let server = Redis::start(&[]);
+    let server = Redis::start(&Redis::DURABLE);
     let database = Database::on(&server.url()).await;
     database.run_words("ACL SETUSER user on >secret ~* +@all").await;
     database.run_words("CONFIG SET maxclients 1").await;
@@ -74,7 +74,7 @@ async fn server_without_free_connections_is_unavailable() {
 
 #[tokio::test]
 async fn rollback_stops_the_query_of_a_cancelled_handler() {
-    let server = Redis::start(&[]);
+    let server = Redis::start(&Redis::DURABLE);
     let database = Database::on(&server.url()).await;
     let blocked = async |count| {
         while statistic(&database, "blocked_clients").await != count {
@@ -93,7 +93,7 @@ async fn rollback_stops_the_query_of_a_cancelled_handler() {
 
 #[tokio::test]
 async fn database_that_cannot_be_selected_is_no_outage() {
-    let server = Redis::start(&[]);
+    let server = Redis::start(&Redis::DURABLE);
     let url = server.url();
     let database = Database::on(&format!("{url}15")).await;
     assert!(database.process(&database.inbox, "a").await.is_ok());

@@ -71,7 +71,7 @@ async fn outcome_expires_with_its_record() {
 
 #[tokio::test]
 async fn user_who_may_not_read_ttls_writes_outcomes() {
-    let server = Redis::start(&[]);
+    let server = Redis::start(&Redis::DURABLE);
     let database = Database::on(&server.url()).await;
     database.run_words("ACL SETUSER default -pttl").await;
     let builder = RedisInbox::builder().retention(HOUR);

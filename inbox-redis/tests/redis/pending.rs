@@ -226,7 +226,7 @@ async fn longer_retention_applies_to_existing_and_new_records() {
 /// Counts the commands that the server runs, including those in scripts.
 #[tokio::test]
 async fn work_per_message_does_not_grow_with_the_backlog() {
-    let server = Redis::start(&[]);
+    let server = Redis::start(&Redis::DURABLE);
     for per_key in [1, 5_000] {
         let mut work = Vec::new();
         for backlog in [50, 1_000] {
@@ -273,7 +273,7 @@ async fn work_per_message_does_not_grow_with_the_backlog() {
 
 #[tokio::test]
 async fn payload_above_the_servers_limit_is_invalid_input() {
-    let server = Redis::start(&["--proto-max-bulk-len", "2mb"]);
+    let server = Redis::start(&[&Redis::DURABLE[..], &["--proto-max-bulk-len", "2mb"]].concat());
     let database = Database::on(&server.url()).await;
     let store = database.inbox.store();
     for (megabytes, expected) in [(3, Err(ErrorKind::InvalidInput)), (1, Ok(true))] {

@@ -240,7 +240,7 @@ async fn revoke(server: &Redis, rules: String, is_at_start: bool) {
 /// Redis does not undo the first commands of a script if it refuses a later one.
 #[tokio::test]
 async fn message_is_never_parked_halfway() {
-    let server = Redis::start(&[]);
+    let server = Redis::start(&Redis::DURABLE);
     let user = User::new(&server).await;
     let (inbox, store) = (&user.inbox, user.inbox.store());
     let mut tx = store.begin().await.unwrap();
@@ -263,7 +263,7 @@ async fn message_is_never_parked_halfway() {
 /// Without `MULTI`, Redis runs each command at once.
 #[tokio::test]
 async fn user_who_may_not_begin_a_transaction_writes_nothing() {
-    let server = Redis::start(&[]);
+    let server = Redis::start(&Redis::DURABLE);
     let user = User::new(&server).await;
     user.change("-multi").await;
     let error = user.database.process(&user.inbox, "a").await.unwrap_err();

@@ -24,8 +24,8 @@ async fn open(server: &Redis) -> Inbox<RedisInbox> {
 
 /// Returns a primary, its replica, and an inbox that waits for it.
 async fn replicated(within: Duration) -> (Redis, Redis, Inbox<RedisInbox>) {
-    let primary = Redis::start(&["--repl-diskless-sync-delay", "0"]);
-    let replica = Redis::start(&[]);
+    let primary = Redis::start(&[&Redis::DURABLE[..], &["--repl-diskless-sync-delay", "0"]].concat());
+    let replica = Redis::start(&Redis::DURABLE);
     replica.run(&format!("REPLICAOF 127.0.0.1 {}", primary.port()));
     let builder = RedisInbox::builder().wait_for(WaitFor::Replicas { count: 1, within });
     let inbox = Inbox::new(builder.connect(primary.url()).await.unwrap(), "group").unwrap();

@@ -26,7 +26,7 @@ fn unique_prefix() -> String {
 /// If these values changed, stored records would no longer be found.
 #[tokio::test]
 async fn keys_and_their_shards_never_change() {
-    let server = Redis::start(&[]);
+    let server = Redis::start(&Redis::DURABLE);
     let builder = RedisInbox::builder().prefix("{billing}:inbox");
     let shards = builder.connect_shards(&server.url().parse().unwrap(), 3).await.unwrap();
     let keys: Vec<String> = shards.stores().iter().map(|store| store.tagged("x")).collect();

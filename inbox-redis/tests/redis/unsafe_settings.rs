@@ -15,6 +15,17 @@ async fn connect(builder: Builder, server: &Redis) -> RedisInbox {
     builder.connect(server.url()).await.unwrap()
 }
 
+/// Expects that connecting fails, and that a store which is connected anyway starts nothing. Returns the error's text.
+async fn assert_unsafe(builder: Builder, server: &Redis, setting: &str, risk: Risk) -> String {
+    let servers = server.url().parse().unwrap();
+    let connecting = builder.clone().connect_to(&servers).await.unwrap_err();
+    assert_eq!(connecting.kind(), ErrorKind::UnsafeServer, "{connecting}");
+    let unchecked = builder.find_shards(&servers).await.unwrap();
+    let error = assert_rejected(unchecked.stores()[0].clone(), setting, risk).await;
+    assert_eq!(connecting.to_string(), error);
+    error
+}
+
 /// Returns the parts of an error between backticks that start with `start`.
 fn advice<'e>(error: &'e str, start: &'e str) -> impl Iterator<Item = &'e str> {
     let quoted = error.split('`').skip(1).step_by(2);
@@ -34,7 +45,7 @@ async fn each_risk_prevents_startup_unless_it_is_accepted_or_hidden() {
         ("appendonly", "no", Risk::LossOnCrash),
     ] {
         server.run(&format!("CONFIG SET {name} {value}"));
-        let error = assert_rejected(connect(RedisInbox::builder(), &server).await, name, risk).await;
+        let error = assert_unsafe(RedisInbox::builder(), &server, name, risk).await;
         assert_starts(connect(RedisInbox::builder().accept_risk(risk), &server).await).await;
         let without_info = RedisInbox::builder().accept_risk(Risk::NonAtomicCommit);
         assert_starts(without_info.connect(blind.as_str()).await.unwrap()).await;
@@ -49,15 +60,13 @@ async fn commit_that_cannot_detect_a_failed_command_prevents_startup() {
     let accepting = RedisInbox::builder().accept_risk(Risk::NonAtomicCommit);
     let server = Redis::start(&Redis::DURABLE);
     server.run("ACL SETUSER default -info");
-    let store = connect(RedisInbox::builder(), &server).await;
-    let error = assert_rejected(store.clone(), "INFO permission", Risk::NonAtomicCommit).await;
+    let error = assert_unsafe(RedisInbox::builder(), &server, "INFO permission", Risk::NonAtomicCommit).await;
     assert_starts(connect(accepting.clone(), &server).await).await;
     server.run(&format!("ACL SETUSER default {}", advice(&error, "+").next().unwrap()));
-    assert_starts(store).await;
+    assert_starts(connect(RedisInbox::builder(), &server).await).await;
 
     let server = Redis::start(&[&Redis::DURABLE[..], &["--rename-command", "INFO", ""]].concat());
-    let store = connect(RedisInbox::builder(), &server).await;
-    assert_rejected(store, "INFO errorstats", Risk::NonAtomicCommit).await;
+    assert_unsafe(RedisInbox::builder(), &server, "INFO errorstats", Risk::NonAtomicCommit).await;
     assert_starts(connect(accepting, &server).await).await;
 }
 
@@ -72,10 +81,9 @@ async fn server_that_has_stopped_counting_errors_prevents_startup() {
         .exec_async(&mut database.connection.clone())
         .await;
     assert!(failed.is_err());
-    let store = connect(RedisInbox::builder(), &server).await;
-    let error = assert_rejected(store.clone(), "counting errors", Risk::NonAtomicCommit).await;
+    let error = assert_unsafe(RedisInbox::builder(), &server, "counting errors", Risk::NonAtomicCommit).await;
     assert_eq!(server.run(advice(&error, "CONFIG").next().unwrap()), "OK");
-    assert_starts(store).await;
+    assert_starts(connect(RedisInbox::builder(), &server).await).await;
 }
 
 #[tokio::test]
@@ -86,7 +94,7 @@ async fn volatile_policy_prevents_startup_only_with_a_retention_period() {
     assert_starts(connect(RedisInbox::builder(), &server).await).await;
 
     let expiring = RedisInbox::builder().retention(DAY);
-    assert_rejected(connect(expiring.clone(), &server).await, "volatile-lru", Risk::Eviction).await;
+    assert_unsafe(expiring.clone(), &server, "volatile-lru", Risk::Eviction).await;
     assert_starts(connect(expiring.accept_risk(Risk::Eviction), &server).await).await;
 
     let inbox = Inbox::new(connect(RedisInbox::builder(), &server).await, "billing").unwrap();
@@ -104,8 +112,7 @@ async fn volatile_policy_prevents_startup_only_with_a_retention_period() {
 async fn advice_for_a_stock_server_keeps_old_keys_and_new_records_across_a_crash() {
     let mut server = Redis::start(&[]);
     server.run("SET older key");
-    let store = connect(RedisInbox::builder(), &server).await;
-    let error = assert_rejected(store.clone(), "appendonly", Risk::LossOnCrash).await;
+    let error = assert_unsafe(RedisInbox::builder(), &server, "appendonly", Risk::LossOnCrash).await;
 
     assert_eq!(server.run(advice(&error, "CONFIG SET").next().unwrap()), "OK");
     WAIT.eventually("the append-only file", async || {
@@ -114,7 +121,7 @@ async fn advice_for_a_stock_server_keeps_old_keys_and_new_records_across_a_crash
     })
     .await;
     advice(&error, "append").for_each(|line| server.add_to_configuration(line));
-    assert_starts(store.clone()).await;
+    assert_starts(connect(RedisInbox::builder(), &server).await).await;
     let database = Database::on(&server.url()).await;
     assert!(matches!(
         database.process(&database.inbox, "a").await,
@@ -133,4 +140,43 @@ async fn advice_for_a_stock_server_keeps_old_keys_and_new_records_across_a_crash
     let flags: Vec<&str> = advice(&error, "--").flat_map(|flags| flags.split(' ')).collect();
     let server = Redis::start(&flags);
     assert_starts(connect(RedisInbox::builder(), &server).await).await;
+}
+
+#[tokio::test]
+async fn stock_server_is_rejected_without_setup_and_before_any_write() {
+    let server = Redis::start(&[]);
+    let builder = RedisInbox::builder().prefix("{billing}:inbox");
+    for error in [
+        RedisInbox::connect(server.url()).await.unwrap_err(),
+        builder
+            .connect_shards(&server.url().parse().unwrap(), 2)
+            .await
+            .unwrap_err(),
+    ] {
+        assert_eq!(error.kind(), ErrorKind::UnsafeServer, "{error}");
+        assert!(error.to_string().contains("appendonly yes"), "{error}");
+    }
+    assert_eq!(server.run("DBSIZE"), "0");
+}
+
+#[tokio::test]
+async fn durable_server_is_accepted_while_it_loads_its_data() {
+    let slow = ["--enable-debug-command", "local", "--key-load-delay", "100"];
+    let server = Redis::start(&[&Redis::DURABLE[..], &slow].concat());
+    let database = Database::on(&server.url()).await;
+    let fill = "for _ = 1, 500000 do redis.call('INCR', 'a') end";
+    let () = database.run(cmd("EVAL").arg((fill, 0))).await;
+    let is_loading = || {
+        let info = server.run("INFO persistence");
+        info.lines().any(|line| line == "loading:1") && info.contains("aof_enabled:0")
+    };
+    let connect_while_loading = async {
+        WAIT.eventually("the load", async || is_loading()).await;
+        connect(RedisInbox::builder().timeout(Duration::from_secs(60)), &server).await;
+        assert!(is_loading());
+    };
+    tokio::select! {
+        () = database.run_words("DEBUG LOADAOF") => panic!("the load has ended"),
+        () = connect_while_loading => {}
+    }
 }

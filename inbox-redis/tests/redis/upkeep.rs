@@ -1,6 +1,6 @@
 //! Checks and statistics.
 
-use inbox_core::{ErrorKind, Inbox, Outcome, RetryPolicy, Upkeep};
+use inbox_core::{ErrorKind, Inbox, Outcome, RetryPolicy, Risk, Upkeep};
 use inbox_redis::RedisInbox;
 use inbox_redis::redis::cmd;
 use inbox_test_servers::Redis;
@@ -41,8 +41,9 @@ async fn check_names_the_commands_that_a_user_may_not_run() {
         ))
         .await;
     let url = database.url.replace("redis://", &format!("redis://{user}:secret@"));
+    let without_info = RedisInbox::builder().accept_risk(Risk::NonAtomicCommit);
     let health = database
-        .inbox_with(RedisInbox::builder(), &url)
+        .inbox_with(without_info.clone(), &url)
         .await
         .check()
         .await
@@ -54,7 +55,7 @@ async fn check_names_the_commands_that_a_user_may_not_run() {
     assert!(health.to_string().contains("INFO"), "{health}");
 
     // The check also reports keys that the user may not access.
-    let foreign = RedisInbox::connect(url.as_str()).await.unwrap();
+    let foreign = without_info.connect(url.as_str()).await.unwrap();
     let health = Inbox::new(foreign, "group").unwrap().check().await.unwrap();
     assert!(
         health.to_string().contains("MGET") && health.to_string().contains("start with `inbox`"),
@@ -106,7 +107,7 @@ async fn statistics_of_a_large_database_are_estimates() {
         local id = string.format('%08x-0000-4000-8000-000000000000', i)
         redis.call('SET', ARGV[1] .. ':' .. id .. ':group', '2026-01-01T00:00:00Z')
     end";
-    let server = Redis::start(&[]);
+    let server = Redis::start(&Redis::DURABLE);
     let database = Database::on(&server.url()).await;
     for first in (0..80_000).step_by(10_000) {
         let fill = cmd("EVAL").arg(FILL).arg(0).arg(&database.prefix).arg(first).take();

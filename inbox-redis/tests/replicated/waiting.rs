@@ -30,7 +30,7 @@ async fn open(server: &Redis, count: u32) -> Inbox<RedisInbox> {
 #[tokio::test]
 async fn nothing_is_acknowledged_before_the_replica_has_the_record() {
     for start in [Redis::start, Redis::start_valkey] {
-        let (primary, replica) = (start(&[]), start(&[]));
+        let (primary, replica) = (start(&Redis::DURABLE), start(&Redis::DURABLE));
         follow(&replica, &primary);
         let inbox = open(&primary, 1).await;
         let (store, key) = (inbox.store(), inbox.key(id("a")));
@@ -59,7 +59,7 @@ async fn nothing_is_acknowledged_before_the_replica_has_the_record() {
 /// While a consumer is frozen, its server loads the message's record with a full copy from another one.
 #[tokio::test]
 async fn transaction_does_not_survive_two_failovers() {
-    let (first, second) = (Redis::start(&Redis::DURABLE), Redis::start(&[]));
+    let (first, second) = (Redis::start(&Redis::DURABLE), Redis::start(&Redis::DURABLE));
     let (frozen, other) = (open(&first, 0).await, open(&second, 0).await);
     frozen.setup().await.unwrap();
     let (late, _) = claim(&frozen).await.unwrap();
