@@ -206,7 +206,7 @@ fn watching_continues_after_an_outage() {
         "{error}"
     );
     server.start_again();
-    store.process("billing", &["a", "b"]);
+    store.process("billing", &["b"]);
     while next()["done"] != 2 {}
     watch.kill().unwrap();
     watch.wait().unwrap();
