@@ -260,7 +260,9 @@ PARTS: dict[str, list[Row]] = {
         release(ALL, "other-systems"),
         Command(ALL, "scripts/check-release diesel", needs=POSTGRES, load=HEAVY),
         Command(ALL, "scripts/check-release resolution recipes", needs=STORES, needs_everything=True, load=HEAVY),
-        Command(ALL, "scripts/check-release old-programs", needs=SERVERS, needs_everything=True, load=HEAVY),
+        Command(
+            ALL, "scripts/check-release old-programs", needs=f"{SERVERS} mongodb", needs_everything=True, load=HEAVY
+        ),
     ],
 }
 

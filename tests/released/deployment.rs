@@ -19,13 +19,18 @@ pub(crate) enum Version {
 }
 
 impl Version {
-    /// `program` is a path in cargo's folder `debug`. Spaces separate the arguments.
-    pub(crate) fn command(self, program: &str, arguments: &str) -> Command {
+    /// `program` is a path in cargo's folder `debug`.
+    pub(crate) fn path(self, program: &str) -> PathBuf {
         let folder: PathBuf = match self {
             Self::Released => variable("INBOX_RELEASED_PROGRAMS").into(),
             Self::Today => env::current_exe().unwrap().ancestors().nth(2).unwrap().into(),
         };
-        let mut command = Command::new(folder.join(program));
+        folder.join(program)
+    }
+
+    /// Spaces separate the arguments.
+    pub(crate) fn command(self, program: &str, arguments: &str) -> Command {
+        let mut command = Command::new(self.path(program));
         command.args(arguments.split_whitespace()).stdin(Stdio::null());
         command.env_remove("INBOX_TABLE").env_remove("INBOX_UI_PASSWORD");
         command
@@ -93,7 +98,7 @@ impl Deployment {
         &self.store
     }
 
-    /// Migrates the store as `upgrading.md` says. Only on SQL stores may the released `processes` keep running.
+    /// Migrates the store as `upgrading.md` says. On Redis, the released `processes` must stop first.
     pub(crate) fn migrate(&self, processes: &mut Vec<Process>) {
         if self.store.url().starts_with("redis") {
             processes.clear();

@@ -7,7 +7,12 @@
 mod coverage;
 mod deployment;
 mod interface;
+#[cfg(feature = "postgres")]
+#[path = "../system/separate/order_service.rs"]
+mod order_service;
 mod schedules_and_limits;
+#[cfg(feature = "postgres")]
+mod service;
 mod shop;
 mod side_by_side;
 mod timers;

@@ -20,6 +20,9 @@ pub fn example(name: &str) -> PathBuf {
 /// A new store.
 pub enum Store {
     Sqlite(TempDir),
+    /// Not in [`one_of_each`](Self::one_of_each), because only some tiers provide the server.
+    #[cfg(feature = "mongodb")]
+    MongoDb(inbox_test_servers::MongoDb),
     #[cfg(feature = "mysql")]
     MySql(inbox_test_servers::MySql),
     #[cfg(feature = "postgres")]
@@ -53,6 +56,8 @@ impl Store {
     pub fn url(&self) -> String {
         match self {
             Self::Sqlite(folder) => format!("sqlite:{}", folder.path().join("billing.db").display()),
+            #[cfg(feature = "mongodb")]
+            Self::MongoDb(server) => server.url("shop"),
             #[cfg(feature = "mysql")]
             Self::MySql(server) => server.url(),
             #[cfg(feature = "postgres")]
