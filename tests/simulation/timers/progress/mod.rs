@@ -261,7 +261,9 @@ impl World {
                 let due = if setting.is_leased { attempts.min(2) } else { attempts };
                 let has_paid = fate.interruptions + fate.failures >= due;
                 self.verdict.demand("no attempt for a wait", has_paid, details);
-                let was_unavoidable = is_single || fate.was_killed_from_outside;
+                // The result of a leased step's last attempt waits in memory for space, where any crash loses it.
+                let has_lost_its_result = setting.is_leased && fate.has_met_a_full_disk;
+                let was_unavoidable = is_single || has_lost_its_result || fate.was_killed_from_outside;
                 self.verdict.demand("that neighbours survive", was_unavoidable, details);
             }
         }

@@ -86,6 +86,7 @@ pub(super) struct Fate {
     pub(super) was_killed_from_outside: bool,
     /// The process and the fencing token of its latest start, until that is interrupted.
     run: Option<(usize, i64)>,
+    /// Whether a full disk has kept the result of its latest step from being stored.
     pub(super) has_met_a_full_disk: bool,
 }
 
@@ -268,6 +269,7 @@ async fn step(message: Message, application: &Application) -> Result<(), BoxErro
         let mut truth = application.service.truth.lock();
         let fate = truth.fates.entry(id.clone()).or_default();
         fate.steps += 1;
+        fate.has_met_a_full_disk = false;
         if id.contains("flaky") && message.attempt == 1 {
             fate.failures += 1;
             return Err("simulation: the first attempt fails".into());
