@@ -1,5 +1,6 @@
 //! The migration to schema version 4, while a program of version 3 keeps running its own statements.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use inbox_core::{AfterUpdate, Inbox, Pending, PendingState, Priority, SchemaVersion, Update, Upkeep};
@@ -276,6 +277,38 @@ async fn migration_waits_for_overlapping_handlers() {
         tokio::join!(migrate, finish_handlers);
         let version = inbox.store().schema_version().await.unwrap();
         assert_eq!(version, Some(SchemaVersion::CURRENT));
+    }
+}
+
+#[tokio::test]
+async fn migration_resumes_after_an_interruption_in_each_step() {
+    // The steps add the lanes, and replace the SQL functions.
+    for step in 0..2 {
+        let old = OldProgram::start().await;
+        old.enqueue("before").await;
+        let inbox = old.successor().await;
+        let (steps, reached) = (AtomicUsize::new(0), tokio::sync::Notify::new());
+        let progress = |_| {
+            if steps.fetch_add(1, Ordering::Relaxed) == step {
+                reached.notify_one();
+            }
+        };
+        tokio::select! {
+            biased;
+            () = reached.notified() => {}
+            ended = inbox.store().setup_with_progress(&progress) => panic!("{step}: {ended:?}"),
+        }
+        old.enqueue("between").await;
+
+        inbox.setup().await.unwrap();
+        assert!(inbox.store().check().await.unwrap().findings().is_empty());
+        let call = format!(
+            "SELECT inbox_enqueue('billing', '{}', 's', 'p', priority => 'low')",
+            id("after")
+        );
+        old.0.run(&call).await;
+        assert_eq!(inbox.count_pending().await.unwrap().waiting, 3);
+        assert_eq!(inbox.store().take(inbox.group(), 10, HOUR).await.unwrap().len(), 2);
     }
 }
 
