@@ -183,13 +183,7 @@ impl Builder {
     /// the [prefix](Self::prefix) has no hash tag.
     pub async fn connect_to(self, servers: &Servers) -> Result<RedisInbox> {
         let store = self.connect_unchecked(servers).await?;
-        // Redis has no tables, so an application may never call `setup`, which checks the settings too.
-        let mut health = Health::new();
-        if let Err(error) = store.check_durability(&mut health).await {
-            // A consumer waits for a server that is loading its data or blocked by a script, so we must not fail here.
-            tracing::debug!(%error, "cannot check all of the server's settings");
-        }
-        reject_faults(&health)?;
+        reject_unsafe_settings(&store).await?;
         Ok(store)
     }
 
@@ -241,4 +235,14 @@ impl Builder {
 pub(crate) fn no_hash_tag(prefix: &str) -> Error {
     let why = "a cluster and shards need a prefix with a hash tag, such as `{billing}:inbox`";
     Error::invalid("prefix", prefix, why)
+}
+
+/// Redis has no tables, so an application may never call `setup`, which checks the settings too.
+pub(crate) async fn reject_unsafe_settings(store: &impl InboxStore) -> Result<()> {
+    let mut health = Health::new();
+    if let Err(error) = store.check_durability(&mut health).await {
+        // A consumer waits for a server that is loading its data or blocked by a script, so we must not fail here.
+        tracing::debug!(%error, "cannot check all of the server's settings");
+    }
+    reject_faults(&health)
 }

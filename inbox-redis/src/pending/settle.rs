@@ -11,8 +11,8 @@ use crate::schema::record::{self, MICROSECOND};
 use crate::transaction::RedisTx;
 
 /// The error of a dead letter that the commit itself makes. The client replaces it if it receives the commit's reply.
-const FAILED_COMMAND: &str = "a command failed during the commit, and its reply was lost; Redis has run the other \
-                              commands";
+const FAILED_COMMAND: &str = "a command failed during the commit, possibly inside a script that caught the error, and \
+                              the reply was lost; Redis has run the other commands";
 
 impl PendingStore {
     /// Makes `tx` delete the messages whose lease is valid, and returns their states.
@@ -33,7 +33,9 @@ impl PendingStore {
         let (now, found): (i64, Vec<(Option<String>, Fields)>) = self.watch(tx, group, leases, find).await?;
         let now = from_ticks(now, MICROSECOND).unwrap_or(UNIX_EPOCH);
         let error = format!("{FAILED_COMMAND}; {}", PendingMessage::CHECK_EFFECTS);
-        let settle = self.db.script(lua!("unfinished", "settle"), group);
+        let settle = self
+            .db
+            .script(lua!("../../transaction/lua/own_errors", "unfinished", "settle"), group);
         let mut settle = settle.arg((&self.db.keys.probe, error, PendingMessage::EFFECTS_NOTE));
         let mut finish = self.db.script(lua!("unfinished", "finish_settle"), group);
         let mut undos = Vec::new();

@@ -9,7 +9,7 @@ use inbox_core::{ErrorKind, Pending, Upkeep};
 use redis::cluster_routing::Slot;
 use redis::{Pipeline, Value as Reply};
 
-use crate::builder::{Builder, no_hash_tag};
+use crate::builder::{Builder, no_hash_tag, reject_unsafe_settings};
 use crate::connection::version::{StoredSchema, require_shards};
 use crate::connection::{Scan, Servers};
 use crate::schema::{SLOTS, is_slot_in, split_at_tag};
@@ -98,7 +98,11 @@ impl Builder {
             None => save_shard_count(&root, count).await?,
         };
         require_shards(&root.db, stored_count, count)?;
-        Ok(Shards { stores })
+        let shards = Shards { stores };
+        if count > 1 {
+            reject_unsafe_settings(&shards).await?;
+        }
+        Ok(shards)
     }
 
     /// Connects to an existing inbox using its stored shard count, without writing anything. Intended for operator

@@ -7,11 +7,17 @@ use super::RedisTx;
 use crate::connection::pipeline;
 use crate::schema::ScriptCall;
 
+const COUNT_ERRORS: &str = concat!(include_str!("lua/own_errors.lua"), include_str!("lua/count_errors.lua"));
+const MARK_ON_ERROR: &str = concat!(
+    include_str!("lua/own_errors.lua"),
+    include_str!("lua/mark_on_error.lua")
+);
+
 /// Two scripts that enclose the commands of a commit, and compare the server's error counts.
 ///
 /// Only the client sees the replies of an `EXEC`. If it exits or loses its connection first, it cannot undo a failed
-/// commit, and the messages would count as processed. No other client runs during an `EXEC`, so a changed count belongs
-/// to this commit. `settle.lua` makes the same comparison for dequeued messages.
+/// commit, and the messages would count as processed. No other client's command runs during an `EXEC`, so a changed count
+/// belongs to this commit. `settle.lua` makes the same comparison for dequeued messages.
 ///
 /// The scripts do nothing without `INFO`, so a service starts without it only if it accepts that risk.
 pub(super) struct ErrorWatch {
@@ -55,14 +61,14 @@ impl ErrorWatch {
     }
 
     pub(super) fn start(&self) -> Cmd {
-        let mut start = eval(include_str!("lua/count_errors.lua"), &self.keys[..1]);
+        let mut start = eval(COUNT_ERRORS, &self.keys[..1]);
         start.arg(&self.scratch);
         start
     }
 
     /// Returns the commit's last command. It replies with 1 if it has marked the records and restored the answers.
     pub(super) fn end(&self) -> Cmd {
-        let mut end = eval(include_str!("lua/mark_on_error.lua"), &self.keys);
+        let mut end = eval(MARK_ON_ERROR, &self.keys);
         end.arg(&self.scratch);
         for answer in &self.answers {
             end.arg(&answer.previous);

@@ -16,7 +16,9 @@ pub(crate) async fn check(guards: &Guards, risks: AcceptedRisks, health: &mut He
 
 /// Reports a server on which a commit cannot detect that one of its commands has failed.
 pub(super) async fn check_error_counts(db: &Database, risks: AcceptedRisks, health: &mut Health) -> Result<()> {
-    let script = cmd("EVAL").arg((include_str!("lua/error_counts.lua"), 0)).take();
+    // Some proxies reject a script that declares no key.
+    let script = (include_str!("lua/error_counts.lua"), 1, &db.keys.absent);
+    let script = cmd("EVAL").arg(script).take();
     let reason: Option<String> = match db.run(&script, "read the server's error counts").await {
         // Other checks report a server that runs no scripts.
         Err(error) if !error.is_retryable() => None,
@@ -57,8 +59,7 @@ async fn read_info(db: &Database) -> Result<Option<InfoDict>> {
 
 pub(super) async fn report(guards: &Guards, info: &InfoDict, risks: AcceptedRisks, health: &mut Health) -> Result<()> {
     report_eviction(info, guards.db.has_ttls(), risks, health);
-    // Redis turns `aof_enabled` off while it loads the append-only file.
-    if info.get("aof_enabled") == Some(0_u8) && info.get("loading") != Some(1_u8) {
+    if lacks_aof(&guards.db, info).await? {
         // Both steps are needed. `CONFIG SET` does not outlast a restart, and a server that starts with `appendonly`
         // but has no append-only file yet ignores its snapshot.
         risks.report(
@@ -73,6 +74,15 @@ pub(super) async fn report(guards: &Guards, info: &InfoDict, risks: AcceptedRisk
         return Ok(());
     }
     report_fsync(guards, risks, health).await
+}
+
+async fn lacks_aof(db: &Database, info: &InfoDict) -> Result<bool> {
+    // Redis turns `aof_enabled` off while it loads the append-only file.
+    if info.get("loading") == Some(1_u8) {
+        let settings = db.settings(&["appendonly"]).await?;
+        return Ok(settings.get("appendonly").is_some_and(|value| value == "no"));
+    }
+    Ok(info.get("aof_enabled") == Some(0_u8))
 }
 
 fn report_eviction(info: &InfoDict, has_ttls: bool, risks: AcceptedRisks, health: &mut Health) {

@@ -7,9 +7,9 @@ use inbox_consumer::{Consumer, MemoryBroker};
 use inbox_core::{
     BoxError, Delivery, ErrorKind, Inbox, Message, NewMessage, Outcome, Pending, PendingState, Timer, Transactions,
 };
-use inbox_redis::redis::cmd;
+use inbox_redis::redis::{Client, cmd};
 use inbox_redis::{RedisInbox, RedisTx};
-use inbox_test_servers::Fault;
+use inbox_test_servers::{Fault, Redis};
 use inbox_test_support::OneMessage;
 use tokio::sync::oneshot;
 
@@ -96,6 +96,26 @@ async fn lost_reply_alone_makes_no_dead_letter() {
     assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
     WAIT.eventually("the commit", async || database.count_effects("a").await == 1)
         .await;
+    assert_processed(&database).await;
+}
+
+/// While a slow script runs, the server rejects other clients' commands, and counts those errors too.
+#[tokio::test]
+async fn errors_of_other_clients_make_no_dead_letter() {
+    const UNTIL_REJECTED: &str = "repeat until redis.call('INFO', 'errorstats'):find('errorstat_BUSY')";
+    let server = Redis::start(&[&Redis::DURABLE[..], &["--lua-time-limit", "10"]].concat());
+    let database = Database::on(&server.url()).await;
+    let (proxy, url) = proxy_before(&database.url);
+    let crashed = database.inbox_with(RedisInbox::builder(), &url).await;
+    let mut tx = settle_two(&crashed).await;
+    tx.pipe().incr(database.effect("a"), 1);
+    tx.pipe().cmd("EVAL").arg((UNTIL_REJECTED, 0));
+    let client = Client::open(server.url()).unwrap();
+    let mut other = client.get_multiplexed_async_connection().await.unwrap();
+    let rejection = async { while cmd("PING").exec_async(&mut other).await.is_ok() {} };
+    proxy.disturb(Fault::LoseAnswer);
+    let (committed, ()) = tokio::join!(crashed.store().commit(tx), rejection);
+    assert_eq!(committed.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
     assert_processed(&database).await;
 }
 

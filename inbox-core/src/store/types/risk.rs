@@ -21,7 +21,8 @@ pub enum Risk {
     UnloggedTables,
     /// Two nodes can accept writes without seeing each other's records, so both can process a message.
     SplitBrain,
-    /// An effect on one node can commit without its record on another node, and then repeats.
+    /// An effect on one node can commit without its record on another node, and then repeats. On Redis, a commit cannot
+    /// detect a failed command, so the message counts as processed if the commit's reply is lost.
     NonAtomicCommit,
     /// The clients of a public API on the database, such as Supabase's, can use the inbox's tables. They can then read
     /// payloads, and add, drop or repeat messages.

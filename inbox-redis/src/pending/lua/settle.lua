@@ -3,7 +3,7 @@
 -- Deletes the messages. If a command of this commit has failed, a dequeued message becomes a dead letter instead.
 local before = redis.pcall('GET', ARGV[4])
 local counts = type(before) == 'string' and before ~= '' and redis.pcall('INFO', 'errorstats')
-local has_failed = type(counts) == 'string' and before ~= '#' .. counts
+local has_failed = type(counts) == 'string' and before ~= own_errors(counts)
 
 map_pairs(7, function(id, record)
   if has_failed and get(id, 'state') == 'running' then

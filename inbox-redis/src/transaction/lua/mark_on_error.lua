@@ -5,7 +5,7 @@ if type(before) ~= 'string' or before == '' then return end
 local counts = redis.pcall('INFO', 'errorstats')
 -- `settle.lua` must not find these counts in a later commit, even if the user may not run `DEL`.
 if redis.pcall('DEL', ARGV[1]) ~= 1 then redis.pcall('SET', ARGV[1], '', 'PX', 1) end
-if type(counts) ~= 'string' or before == '#' .. counts then return end
+if type(counts) ~= 'string' or before == own_errors(counts) then return end
 local records = #KEYS - #ARGV + 1
 for i = 1, records do
   local value = redis.pcall('GET', KEYS[i])
