@@ -1,6 +1,6 @@
 //! Creates the tables, and migrates older ones in short transactions.
 
-use inbox_core::{Result, SchemaVersion};
+use inbox_core::{Result, Risk, SchemaVersion};
 use rusqlite::{Connection, TransactionBehavior};
 
 use super::migrations::{self, NEW_COLUMNS};
@@ -55,7 +55,8 @@ impl SqliteTable {
     /// startup, even from several processes at once.
     ///
     /// SQLite's default settings are not durable. If the connection has them and the tables do not exist yet, this
-    /// switches the file to WAL mode, as [`SqliteInbox::open`](crate::SqliteInbox::open) does.
+    /// switches the file to WAL mode, as [`SqliteInbox::open`](crate::SqliteInbox::open) does, unless you have
+    /// [accepted](Self::accept_risk) their risk.
     ///
     /// # Errors
     ///
@@ -65,7 +66,8 @@ impl SqliteTable {
     pub fn setup(&self, connection: &mut Connection) -> Result<()> {
         // An existing deployment may depend on its journal mode, for example on a network file system or for backups
         // that copy one file, so its operator must decide.
-        if self.sql.version(connection).map_err(error::could_not(SETUP))?.is_none() {
+        let is_new = self.sql.version(connection).map_err(error::could_not(SETUP))?.is_none();
+        if is_new && !self.accepted_risks.contains(&Risk::LossOnPowerFailure) {
             durability::replace_defaults(connection).map_err(error::could_not(SETUP))?;
         }
         durability::require(connection, &self.accepted_risks)?;

@@ -44,15 +44,17 @@ fn setup_rejects_each_risk_until_it_is_accepted_or_its_advice_is_followed() {
 
 #[test]
 fn first_setup_replaces_only_the_default_settings() {
-    for (sql, mode) in [
-        ("", "wal"),
-        ("PRAGMA synchronous = EXTRA", "delete"),
-        ("PRAGMA journal_mode = truncate", "truncate"),
+    let plain = SqliteTable::default;
+    for (table, sql, mode) in [
+        (plain(), "", "wal"),
+        (plain().accept_risk(Risk::LossOnPowerFailure), "", "delete"),
+        (plain(), "PRAGMA synchronous = EXTRA", "delete"),
+        (plain(), "PRAGMA journal_mode = truncate", "truncate"),
     ] {
         let folder = tempfile::tempdir().unwrap();
         let mut connection = Connection::open(folder.path().join("test.db")).unwrap();
         connection.execute_batch(sql).unwrap();
-        SqliteTable::default().setup(&mut connection).unwrap();
+        table.setup(&mut connection).unwrap();
         assert_eq!(journal_mode(&connection), mode);
     }
 }
