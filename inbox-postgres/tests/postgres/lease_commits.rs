@@ -56,6 +56,30 @@ async fn handler_starts_without_the_flush_and_commits_with_it() {
     assert_eq!(database.number("SELECT count(*) FROM effects WHERE id = 'on'").await, 1);
 }
 
+/// A trigger undoes the first lease, as if the server had lost that lease in a crash.
+#[tokio::test]
+async fn consumer_that_has_lost_a_lease_waits_for_the_flush() {
+    const LOSE_FIRST_LEASE: &str = "\
+CREATE FUNCTION lose_lease() RETURNS trigger LANGUAGE plpgsql SET search_path FROM CURRENT AS $$ BEGIN
+    UPDATE inbox_pending SET state = 'waiting', token = 0, available_at = now() + interval '1 hour'
+    WHERE (SELECT count(*) FROM lease_commits) = 1;
+    RETURN NULL;
+END $$;
+CREATE TRIGGER lose_lease AFTER INSERT ON lease_commits EXECUTE FUNCTION lose_lease()";
+    let (database, inbox) = with_job().await;
+    database.run(LOSE_FIRST_LEASE).await;
+    let consumer = Consumer::from_store(inbox);
+    let counts = consumer.counts();
+    let script = async {
+        eventually("the lease is lost", async || counts.get().lost_leases == 1).await;
+        database.run("UPDATE inbox_pending SET available_at = now()").await;
+        eventually("the job is finished", async || database.counts().await == (1, 1)).await;
+    };
+    run_during(consumer.run(async |tx, _| write_effect(tx, "").await), script).await;
+    let flushed = "SELECT count(*) FROM lease_commits WHERE is_flushed";
+    assert_eq!(database.number(flushed).await, 1);
+}
+
 #[tokio::test]
 async fn step_starts_after_the_flush() {
     let (database, inbox) = with_job().await;

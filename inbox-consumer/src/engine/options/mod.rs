@@ -346,6 +346,11 @@ impl Options {
         if self.step == StepMode::None { self.batch } else { 1 }
     }
 
+    /// Returns whether a step or a relay's publisher can have effects before a transaction has checked the lease.
+    pub(crate) fn acts_before_transaction(&self) -> bool {
+        self.step != StepMode::None || self.group != GroupKind::Handlers
+    }
+
     /// Returns whether one transaction can run several handler calls.
     pub(crate) fn handlers_share_transactions(&self) -> bool {
         let batch = match self.sources {

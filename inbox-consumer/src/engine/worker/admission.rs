@@ -11,7 +11,7 @@ use crate::engine::job::decision::{Decision, Requeue};
 use crate::engine::job::{Job, Origin, Task};
 use crate::engine::parts::Shard;
 use crate::engine::parts::rate_limiter::RateLimiter;
-use crate::engine::store::{AnyInbox, begin_own, with_store_timeout};
+use crate::engine::store::{AnyInbox, begin_own, is_out_of_space, with_store_timeout};
 
 /// Removes the jobs that must wait from `jobs`, and returns each with the decision on how it waits.
 pub(super) async fn admit(
@@ -59,7 +59,7 @@ fn lost_lease_before_step(shard: &Shard, job: &Job) -> bool {
 /// this last before the job runs. Returns `false` if the lease is lost.
 pub(super) async fn record_start(shard: &Shard, job: &mut Job) -> Result<bool> {
     let mark = job.start_mark.take();
-    let is_held = write_mark(shard, job, mark).await?;
+    let is_held = shard.health.retry(|| write_mark(shard, job, mark)).await?;
     // After an outage, the lease is still ours but looks expired. The step would not start, although it now counts.
     shard.health.retry(|| shard.leases.renew_if_expired()).await?;
     Ok(is_held)
@@ -73,8 +73,16 @@ pub(super) async fn suspend_isolation(shard: &Shard, job: &mut Job, mark: StartM
         StartMark::Alone => StartMark::Started,
         StartMark::Final => StartMark::Alone,
     };
+    // Waiting for space here would block all other jobs, including any that frees space.
+    let write = || async {
+        match write_mark(shard, job, Some(previous)).await {
+            Err(error) if is_out_of_space(&shard.inbox, &error) => Ok(false),
+            written => written,
+        }
+    };
     // If the write finds no lease, the next transaction finds out whether the job has committed after all.
-    job.start_mark = write_mark(shard, job, Some(previous)).await?.then_some(mark);
+    let is_written = shard.health.retry(write).await?;
+    job.start_mark = is_written.then_some(mark);
     Ok(())
 }
 
@@ -84,8 +92,7 @@ async fn write_mark(shard: &Shard, job: &Job, mark: Option<StartMark>) -> Result
     notes.mark = mark;
     let update = Update::new(job.message().lease(), AfterUpdate::KeepLease);
     let updates = [update.attempts(job.message().attempt).notes(notes.to_json())];
-    let write = || for_consumers::update(&shard.inbox, &updates);
-    Ok(shard.health.retry(write).await? == 1)
+    Ok(for_consumers::update(&shard.inbox, &updates).await? == 1)
 }
 
 /// Returns the ordering keys to look up in the store before the batch runs, to see whether an earlier message blocks

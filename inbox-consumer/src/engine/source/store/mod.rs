@@ -309,8 +309,11 @@ impl<'p> StoreSource<'p> {
         self.parts.shards[shard].health.is_available() && !self.stalled.contains(&shard)
     }
 
-    fn send_take(&mut self, take: Take, trigger: TakeTrigger, draining: DrainingKeys) {
+    fn send_take(&mut self, mut take: Take, trigger: TakeTrigger, draining: DrainingKeys) {
         let parts = self.parts;
+        // A handler's transaction checks its lease, so the store may lose that lease in a crash. But if the handler has
+        // caused the crash, its failures only count under a lease that survives.
+        take.is_durable = parts.options.acts_before_transaction() || parts.counts.get().lost_leases > 0;
         self.is_taking = true;
         let count = parts.shards.len();
         let shards = (0..count).map(|offset| (self.next_shard + offset) % count);

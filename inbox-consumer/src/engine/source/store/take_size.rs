@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use inbox_core::Take;
 
-use crate::engine::options::{GroupKind, Options, StepMode};
+use crate::engine::options::{Options, StepMode};
 use crate::engine::scheduler::{Load, Scheduler, Source};
 use crate::engine::store::MAX_UPDATES;
 
@@ -148,11 +148,7 @@ impl TakeSize {
         let for_idle_workers = scheduler.idle_workers().saturating_mul(options.store_batch());
         let to_run = capacity.messages.min(rate_room).min(size.max(for_idle_workers));
         let count = |messages: usize| u32::try_from(messages).unwrap_or(u32::MAX);
-        let limit = count(to_run.max(self.for_moves));
-        let mut take = Take::new(limit, options.lease).per_key(count(options.store_batch()));
-        // A handler's transaction checks its lease, so a lease that the store loses in a crash does no harm. A step or a
-        // relay acts before that check.
-        take.is_durable = options.step != StepMode::None || options.group != GroupKind::Handlers;
+        let take = Take::new(count(to_run.max(self.for_moves)), options.lease).per_key(count(options.store_batch()));
         Some(take.bytes(capacity.bytes.min(options.prefetch_bytes / TAKES_PER_BYTE_LIMIT)))
     }
 
