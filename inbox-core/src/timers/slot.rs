@@ -107,7 +107,7 @@ pub enum TimerRequest {
     /// Fires a timer now. A schedule gets an additional run.
     Run,
     /// Deletes a timer. For a schedule, only skips the next run, because schedules are declared in the application's
-    /// code.
+    /// code. If no running consumer declares the schedule, it is deleted after about an hour, with its missed runs.
     Cancel,
 }
 
