@@ -5,7 +5,6 @@ use std::time::SystemTime;
 use super::tally::Summary;
 use super::{PendingFilter, Snapshot};
 use crate::error::Result;
-use crate::error::markers::POISON;
 use crate::inbox::Inbox;
 use crate::input::short;
 use crate::store::Pending;
@@ -28,13 +27,14 @@ pub struct ErrorCount {
     /// [`Selection::as_shown`](crate::Selection::as_shown), so that only the messages that the operator saw are
     /// changed.
     pub snapshot: Snapshot,
+    is_poison: bool,
 }
 
 impl ErrorCount {
-    /// Returns whether these messages failed with a poison error, meaning that they can never be processed. See
+    /// Returns whether all these messages failed with a poison error, meaning that they can never be processed. See
     /// [`PendingMessage::is_poison`].
-    pub fn is_poison(&self) -> bool {
-        self.pattern.contains(POISON) || self.example.contains(POISON)
+    pub const fn is_poison(&self) -> bool {
+        self.is_poison
     }
 }
 
@@ -77,11 +77,13 @@ impl Summary for ErrorCount {
             count: 0,
             oldest: first.created_at,
             snapshot: Snapshot::default(),
+            is_poison: true,
         }
     }
 
     fn add(&mut self, pending: &PendingMessage) {
         self.count += 1;
+        self.is_poison &= pending.is_poison();
         self.oldest = self.oldest.min(pending.created_at);
         self.snapshot = self.snapshot.merge(Snapshot::of(pending));
     }
