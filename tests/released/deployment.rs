@@ -98,7 +98,7 @@ impl Deployment {
         &self.store
     }
 
-    /// Migrates the store as `upgrading.md` says. On Redis, the released `processes` must stop first.
+    /// Migrates the store as the changelog says. On Redis, the released `processes` must stop first.
     pub(crate) fn migrate(&self, processes: &mut Vec<Process>) {
         if self.store.url().starts_with("redis") {
             processes.clear();
