@@ -9,23 +9,11 @@
 //!   sent it.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::message::{ConsumerGroup, Fingerprint, Key};
+use crate::message::{ConsumerGroup, Fingerprint, Key, follow_up};
 use crate::store::types::PendingMessage;
-
-/// The bytes of a follow-up's [`fingerprint`] that are those of any enqueued message with its content. Fingerprints are
-/// stored, so this layout must never change.
-const CONTENT: Range<usize> = 0..10;
-/// The bytes that hold [`HAS_SENDER`]. Version 0.1 stored more of the content's hash here and in [`SENDER`].
-const FORMAT: Range<usize> = 10..12;
-/// The bytes that hold a hash of the handler's group, or [`NO_HANDLER`].
-const SENDER: Range<usize> = 12..16;
-
-const HAS_SENDER: [u8; 2] = *b"by";
-const NO_HANDLER: [u8; 4] = [0; 4];
 
 /// The hash of a follow-up's content, and its delay.
 type Content = (Option<Fingerprint>, Duration);
@@ -50,24 +38,8 @@ pub(crate) fn track<F: Future>(group: &ConsumerGroup, handler: F) -> impl Future
 
 /// Returns the fingerprint of a follow-up that the caller sends, given the hash of its content.
 pub(crate) fn fingerprint(content: Fingerprint) -> Fingerprint {
-    let mut bytes = *content.as_bytes();
-    bytes[FORMAT].copy_from_slice(&HAS_SENDER);
-    match RUN.try_with(|run| Fingerprint::of(run.group.as_str())) {
-        Ok(group) => bytes[SENDER].copy_from_slice(&group.as_bytes()[SENDER]),
-        Err(_) => bytes[SENDER].copy_from_slice(&NO_HANDLER),
-    }
-    Fingerprint::from_bytes(bytes)
-}
-
-/// Returns whether the follow-up with the [`fingerprint`] `given` repeats the one that was recorded with `stored`:
-/// their content is equal, or handlers of one group have sent both.
-///
-/// Outside a handler, the content must be equal, because the caller's own transaction may have written the record. A
-/// record without a sender counts as a handler's own, so that a message from before the upgrade can run again.
-pub(crate) fn repeats(given: Fingerprint, stored: Fingerprint) -> bool {
-    let (given, stored) = (given.as_bytes(), stored.as_bytes());
-    let has_other_sender = stored[FORMAT] == HAS_SENDER && stored[SENDER] != given[SENDER];
-    given[CONTENT] == stored[CONTENT] || (given[SENDER] != NO_HANDLER && !has_other_sender)
+    let sender = RUN.try_with(|run| run.group.clone()).ok();
+    follow_up::fingerprint(content, sender.as_ref())
 }
 
 /// Records a follow-up that the store has accepted as new. An earlier one with its id must have been rolled back.

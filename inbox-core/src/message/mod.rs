@@ -2,6 +2,7 @@
 
 pub(crate) mod age;
 mod delivery;
+pub(crate) mod follow_up;
 pub(crate) mod headers;
 mod id;
 mod key;

@@ -9,7 +9,7 @@ use super::{Lane, Notes, PendingMessage, PendingState, Priority};
 use crate::Transactions;
 use crate::claim::Processed;
 use crate::error::{Error, ErrorKind, Result};
-use crate::follow_ups;
+use crate::message::follow_up;
 use crate::message::headers::is_trace_header;
 use crate::message::{ConsumerGroup, Fingerprint, Key, Message, MessageId};
 
@@ -299,7 +299,7 @@ impl Enqueued {
     /// transaction must still be usable after this error.
     pub fn duplicate_of(message: &PendingMessage, record: Processed) -> Result<Self> {
         match (record.fingerprint, message.content) {
-            (Some(stored), Some(given)) if message.is_follow_up && follow_ups::repeats(given, stored) => {
+            (Some(stored), Some(given)) if message.is_follow_up && follow_up::repeats(given, stored) => {
                 Ok(Self::Duplicate)
             }
             (Some(stored), Some(given)) if stored.contradicts(given) => Err(Error::new(

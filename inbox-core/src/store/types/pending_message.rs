@@ -47,7 +47,7 @@ pub struct PendingMessage {
     /// A hash of the content, used to detect a different message with the same id. Only set while the message is being
     /// enqueued.
     pub(crate) content: Option<Fingerprint>,
-    /// Whether `content` is a [follow-up's fingerprint](crate::follow_ups::fingerprint).
+    /// Whether `content` is a [follow-up's fingerprint](crate::message::follow_up::fingerprint).
     pub(crate) is_follow_up: bool,
 }
 
