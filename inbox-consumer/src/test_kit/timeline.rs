@@ -263,13 +263,15 @@ impl Timeline {
         let Some(store) = inbox.store().pending() else {
             return Ok(());
         };
+        // The virtual time includes the real time. Requests with equal delays must still get equal due times.
+        let now = self.time();
         for listed in scan(inbox, &slots.group, PendingState::Waiting).await? {
             let Some(mut row) = store.find_pending(&listed.pending.key()).await? else {
                 continue;
             };
-            row.created_at = self.time();
+            row.created_at = now;
             if let Some(request) = RunRequest::of(&row) {
-                slots.coalesce(&[request], row.created_at).await?;
+                slots.coalesce(&[request], now).await?;
             }
         }
         Ok(())
