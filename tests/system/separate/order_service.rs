@@ -19,8 +19,8 @@ use tokio::process::{Child, Command};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
-pub(crate) const WAIT: Wait = Wait::seconds(PATIENCE.as_secs()).every_millis(20).strict();
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
+pub(crate) const WAIT: Wait = Wait::seconds(TIMEOUT.as_secs()).every_millis(20).strict();
 
 pub(crate) struct Servers {
     postgres: Postgres,
@@ -138,5 +138,5 @@ pub(crate) fn signal(process: &Child, signal: Signal) {
 }
 
 pub(crate) async fn assert_ends_well(mut process: Child) {
-    assert!(timeout(PATIENCE, process.wait()).await.unwrap().unwrap().success());
+    assert!(timeout(TIMEOUT, process.wait()).await.unwrap().unwrap().success());
 }

@@ -16,7 +16,7 @@ use rustix::process::Signal;
 use tokio::time::timeout;
 
 use self::order_service::{
-    PATIENCE, Servers, WAIT, assert_ends_well, place_orders, request, signal, wait_for_readiness,
+    Servers, TIMEOUT, WAIT, assert_ends_well, place_orders, request, signal, wait_for_readiness,
 };
 
 /// Runs the example's own tests here, because a test program of its own would take longer to compile.
@@ -47,7 +47,7 @@ async fn sigterm_under_load_cuts_nothing_off_and_requests_outlast_the_broker() {
     servers.wait_for_count(requests, CLIENTS).await;
     is_last.store(true, Ordering::SeqCst);
     signal(&process, Signal::TERM);
-    timeout(PATIENCE, stopping).await.unwrap().unwrap();
+    timeout(TIMEOUT, stopping).await.unwrap().unwrap();
     // The server still takes new connections during the drain time.
     let probe = request(port, "GET /ready", "").await.unwrap();
     assert!(probe.starts_with("HTTP/1.1 503"), "{probe}");
