@@ -246,7 +246,8 @@ async fn tenant_alone_uses_every_worker_and_its_retries_block_nobody() {
             if let Some(tenant) = tenant {
                 job = job.fairness_key(tenant);
             }
-            assert!(latency(&inbox, &starts, job).await < SECOND / 2);
+            let waited = latency(&inbox, &starts, job).await;
+            assert!(waited < SECOND / 2, "{small}: {waited:?}");
         }
     };
     run(&store, 16, Routes::new(Arc::clone(&starts)).on("mail", work), scenario).await;

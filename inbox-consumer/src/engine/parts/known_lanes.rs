@@ -4,6 +4,7 @@
 //! all tenants. Most groups have only the default lane, and their consumers never list lanes after startup.
 
 use std::collections::BTreeMap;
+use std::mem;
 use std::time::Duration;
 
 use inbox_core::Priority;
@@ -78,9 +79,11 @@ pub(crate) struct KnownLanes {
     sample_at: Option<Instant>,
     samples: u32,
     /// Counts how often lanes were served. Among lanes of equal priority, the one that has waited longest goes first.
-    pub(crate) turn: u64,
+    turn: u64,
     /// The turn in which the default lane was last served. That lane is not in `families`.
-    pub(crate) default_turn: u64,
+    default_turn: u64,
+    /// The families that the last dequeue got jobs from, each with whether those jobs were its tenants'.
+    pub(crate) served: Vec<(String, bool)>,
     /// Whether the last dequeue was empty.
     was_empty: bool,
     /// Whether the last dequeue was empty, and had left out the priorities below some tenants.
@@ -140,6 +143,21 @@ impl KnownLanes {
             self.list_at = Some(now);
         }
         (self.was_empty, self.is_reported) = (is_empty, has_named_lanes);
+    }
+
+    /// Sends the lanes that the last dequeue served behind the others, unless the next dequeue `is_larger` because most
+    /// jobs only moved. The larger dequeue must go to the lane with the flood. Otherwise, that lane would be sorted more
+    /// slowly than the others are worked, and its runnable jobs would wait for the whole flood.
+    pub(crate) fn end_turns(&mut self, is_larger: bool) {
+        for (name, is_tenants) in mem::take(&mut self.served).into_iter().filter(|_| !is_larger) {
+            self.turn += 1;
+            if name.is_empty() && !is_tenants {
+                self.default_turn = self.turn;
+            }
+            if let Some(family) = self.families.get_mut(&name) {
+                family.turns[usize::from(is_tenants)] = self.turn;
+            }
+        }
     }
 
     /// Records that a job from `lane` had to be skipped, which ends a sample.

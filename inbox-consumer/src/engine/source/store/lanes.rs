@@ -217,17 +217,12 @@ fn learn(
         if let Some(evidence) = candidate.backlog.and_then(|backlog| evidence.get_mut(&backlog)) {
             *evidence = found.max(*evidence);
         }
-        known.turn += 1;
-        let turn = known.turn;
-        if count > 0 && candidate.name.is_empty() && !candidate.is_tenants {
-            known.default_turn = turn;
+        if count > 0 {
+            known.served.push((candidate.name.clone(), candidate.is_tenants));
         }
         let Some(family) = known.families.get_mut(&candidate.name) else {
             continue;
         };
-        if count > 0 {
-            family.turns[usize::from(candidate.is_tenants)] = turn;
-        }
         if let Some(last) = listed
             .iter()
             .rfind(|name| candidate.is_tenants && counts.contains_key(name.as_str()))

@@ -97,8 +97,9 @@ impl TakeSize {
         };
     }
 
-    /// Records the result of a dequeue that asked for `limit` messages.
-    pub(super) fn record_take(&mut self, limit: usize, contents: Contents) {
+    /// Records the result of a dequeue that asked for `limit` messages. Returns whether the next dequeue is larger,
+    /// to get past a flood.
+    pub(super) fn record_take(&mut self, limit: usize, contents: Contents) -> bool {
         let Contents {
             blocked,
             from_backlogs,
@@ -111,6 +112,7 @@ impl TakeSize {
             self.for_moves = MAX_UPDATES.min(2 * limit);
         }
         self.has_tenants = contents.has_tenants;
+        self.for_moves > limit
     }
 
     /// Returns whether dequeues ignore the workers' capacity.
