@@ -5,6 +5,7 @@ use std::time::Duration;
 use inbox::postgres::PostgresInbox;
 use inbox::{Broker, Consumer, Message, Outbox, Transactions};
 use inbox_benches::producer::Confirming;
+use tokio::spawn;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
@@ -27,7 +28,7 @@ pub(crate) async fn when_idle<P: Driver>(inbox: Billing<P>, total: u32) -> Resul
         println!("started {} {}", from_json(message), now());
         P::one(tx, ONE, from_json(message)).await
     });
-    run.await?;
+    spawn(run).await??;
     report(EFFECTS, total, 0.0).await
 }
 
@@ -39,16 +40,14 @@ pub(crate) async fn singly<P: Driver>(
 ) -> Result {
     let consumer = Consumer::from_store(inbox).concurrency(workers);
     let (consumer, rate) = timed(prefetch.into_iter().fold(consumer, Consumer::prefetch), total);
-    consumer
-        .run(async |tx, message| P::one(tx, ONE, from_json(message)).await)
-        .await?;
+    spawn(consumer.run(async |tx, message| P::one(tx, ONE, from_json(message)).await)).await??;
     report(EFFECTS, total, rate.await?).await
 }
 
 pub(crate) async fn in_batches<P: Driver>(inbox: Billing<P>, total: u32, size: usize) -> Result {
     let (consumer, rate) = timed(Consumer::from_store(inbox).batch(size).concurrency(3), total);
     let run = consumer.run_batches(async |tx, batch| P::many(tx, batch.iter().map(|m| from_json(m)).collect()).await);
-    run.await?;
+    spawn(run).await??;
     report(EFFECTS, total, rate.await?).await
 }
 

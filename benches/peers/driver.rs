@@ -19,9 +19,9 @@ pub(crate) trait Driver: driver::Pool + Clone {
     /// Returns a builder whose store gets wake-ups.
     fn store(self, url: &str) -> Result<Builder<Self>>;
     /// Enqueues in one transaction of the driver. Returns the time just before the commit.
-    async fn enqueue(&self, inbox: &Billing<Self>, numbers: Range<u32>) -> Result<u128>;
+    fn enqueue(&self, inbox: &Billing<Self>, numbers: Range<u32>) -> impl Future<Output = Result<u128>> + Send;
     fn one(tx: &mut PostgresTx<Self>, sql: &'static str, n: i64) -> impl Future<Output = Result> + Send;
-    async fn many(tx: &mut PostgresTx<Self>, numbers: Vec<i64>) -> Result;
+    fn many(tx: &mut PostgresTx<Self>, numbers: Vec<i64>) -> impl Future<Output = Result> + Send;
 }
 
 /// Does without `NewMessage::json`, because the peers store no header either.

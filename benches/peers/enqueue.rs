@@ -12,13 +12,13 @@ use crate::{Billing, Result};
 
 const WRITERS: usize = 16;
 
-pub(crate) async fn in_transactions<P: Driver>(pool: &P, inbox: &Billing<P>, total: u32, size: u32) -> Result {
+pub(crate) async fn in_transactions<P: Driver>(pool: P, inbox: Billing<P>, total: u32, size: u32) -> Result {
     let mut warm = None;
     for first in (0..total).step_by(size.try_into()?) {
         if first >= total / 10 {
             warm.get_or_insert((first, Instant::now()));
         }
-        pool.enqueue(inbox, first..total.min(first + size)).await?;
+        pool.enqueue(&inbox, first..total.min(first + size)).await?;
     }
     let (first, start) = warm.ok_or("too few transactions; raise N")?;
     report(ENQUEUED, total, rate(total - first, start)).await
@@ -44,10 +44,11 @@ pub(crate) fn pause_before(n: u32) -> Duration {
     Duration::from_millis(120 + u64::from(n) * 37 % 100)
 }
 
-pub(crate) async fn slowly<P: Driver>(pool: &P, inbox: &Billing<P>, total: u32) -> Result {
+pub(crate) async fn slowly<P: Driver>(pool: P, inbox: Billing<P>, total: u32) -> Result {
     for n in 0..total {
         sleep(pause_before(n)).await;
-        println!("sent {n} {}", pool.enqueue(inbox, n..n + 1).await?);
+        let time = pool.enqueue(&inbox, n..n + 1).await?;
+        println!("sent {n} {time}");
     }
     // The wake-up follows the commit, and a service would still be running.
     sleep(Duration::from_millis(120)).await;

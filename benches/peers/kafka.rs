@@ -5,6 +5,7 @@ use std::io::stdin;
 use inbox::kafka::Kafka;
 use inbox::kafka::rdkafka::ClientConfig;
 use inbox::{Consumer, Message};
+use tokio::spawn;
 
 use crate::consume::timed;
 use crate::driver::Driver;
@@ -31,7 +32,7 @@ pub(crate) async fn in_batches<P: Driver>(kafka: Kafka, inbox: Billing<P>, total
         .prefetch(4 * size);
     let (consumer, rate) = timed(consumer, total);
     let run = consumer.run_batches(async |tx, batch| P::many(tx, batch.iter().map(|m| from_digits(m)).collect()).await);
-    run.await?;
+    spawn(run).await??;
     report(EFFECTS, total, rate.await?).await
 }
 
@@ -41,9 +42,7 @@ pub(crate) async fn in_order<P: Driver>(kafka: Kafka, inbox: Billing<P>, total: 
         .concurrency(16)
         .prefetch(200);
     let (consumer, rate) = timed(consumer, total);
-    consumer
-        .run(async |tx, message| P::one(tx, SLOW, from_digits(message)).await)
-        .await?;
+    spawn(consumer.run(async |tx, message| P::one(tx, SLOW, from_digits(message)).await)).await??;
     report(EFFECTS, total, rate.await?).await
 }
 

@@ -4,6 +4,9 @@
 //! `sqlx-unchained` without chained transactions, `sqlx-default` with sqlx's default pool, `tokio-postgres`, or
 //! `tokio-postgres-chained`. The database is in `DATABASE_URL`.
 //!
+//! Consumers and producers run in spawned tasks, as in a `Service` or a web server. The future of `#[tokio::main]` has
+//! its own thread, which the runtime would have to wake for every response from the database.
+//!
 //! With `proxy PORT`, it is the proxy for all contenders. With `fleet VARIANT`, it is a process of a fleet.
 //! With `chain STORE N`, it runs N chains of jobs.
 
@@ -25,6 +28,7 @@ use std::time::Duration;
 use inbox::postgres::{PostgresInbox, deadpool_postgres, sqlx::PgPool};
 use inbox::{BoxError, Inbox};
 use inbox_benches::latency;
+use tokio::spawn;
 
 use self::driver::Driver;
 
@@ -80,9 +84,9 @@ async fn run<P: Driver>(pool: P, is_chained: bool, command: &[&str]) -> Result {
     let inbox = Inbox::new(store.build()?, "billing")?;
     inbox.setup().await?;
     match *command {
-        ["enqueue", total, size] => enqueue::in_transactions(&pool, &inbox, total.parse()?, size.parse()?).await,
+        ["enqueue", total, size] => spawn(enqueue::in_transactions(pool, inbox, total.parse()?, size.parse()?)).await?,
         ["writers", total, _] => enqueue::with_writers(&pool, &inbox, total.parse()?).await,
-        ["send", total] => enqueue::slowly(&pool, &inbox, total.parse()?).await,
+        ["send", total] => spawn(enqueue::slowly(pool, inbox, total.parse()?)).await?,
         ["listen", total] => consume::when_idle(inbox, total.parse()?).await,
         ["single", total] => consume::singly(inbox, total.parse()?, WORKERS, None).await,
         ["serial", total] => consume::singly(inbox, total.parse()?, 1, None).await,
