@@ -22,8 +22,7 @@ pub(super) struct KeyCommits(Mutex<HashMap<u64, Instant>>);
 impl KeyCommits {
     /// Records that the commit of `jobs` starts at `now`.
     pub(super) fn record(&self, jobs: &[Job], now: Instant) {
-        let buckets = jobs.iter().filter_map(|job| job.key()).map(bucket);
-        self.0.lock().extend(buckets.map(|bucket| (bucket, now)));
+        self.0.lock().extend(buckets(jobs).map(|bucket| (bucket, now)));
     }
 
     /// Returns the earliest time at which a transaction for `jobs` may have begun, or `None` if no job has a key.
@@ -31,11 +30,14 @@ impl KeyCommits {
     /// A predecessor either ran in this consumer, or was committed by another before we received the message.
     pub(super) fn earliest_begin(&self, jobs: &[Job]) -> Option<Instant> {
         let commits = self.0.lock();
-        let earliest = |job: &Job| commits.get(&bucket(job.key()?)).copied().max(Some(job.received_at));
-        jobs.iter().filter_map(earliest).max()
+        let committed = buckets(jobs).filter_map(|bucket| commits.get(&bucket).copied());
+        let received = jobs.iter().filter(|job| job.key().is_some()).map(|job| job.received_at);
+        committed.chain(received).max()
     }
 }
 
-fn bucket(key: &str) -> u64 {
-    FixedState::default().hash_one(key) % BUCKETS
+/// The scheduler puts the jobs of a key next to each other, so this yields one bucket per key.
+fn buckets(jobs: &[Job]) -> impl Iterator<Item = u64> {
+    let keys = jobs.chunk_by(|a, b| a.key() == b.key()).filter_map(|run| run[0].key());
+    keys.map(|key| FixedState::default().hash_one(key) % BUCKETS)
 }
