@@ -44,9 +44,9 @@ impl Claim {
     ///
     /// # Errors
     ///
-    /// - [`ErrorKind::PayloadMismatch`] if the record and `delivery` have different fingerprints of the same kind. One
-    ///   kind hashes only the payload, and the other, for enqueued messages, also hashes the subject and headers. A
-    ///   mixed pair passes, because the two kinds differ even for one message.
+    /// - [`ErrorKind::PayloadMismatch`] if the [fingerprints](Fingerprint) of the record and `delivery` prove that
+    ///   their messages differ. The fingerprint of an enqueued message also hashes its headers, so it cannot be
+    ///   compared with that of a payload.
     /// - [`ErrorKind::TransactionEnded`] if the record is [unfinished](Processed::is_unfinished): an earlier attempt
     ///   was committed only in part.
     pub fn verified(self, delivery: &Delivery) -> Result<Self> {

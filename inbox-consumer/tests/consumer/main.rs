@@ -17,6 +17,7 @@ mod contention;
 mod delays;
 mod destinations;
 mod differing_duplicates;
+mod differing_subjects;
 mod early_ends;
 mod enqueued;
 mod failure_handlers;

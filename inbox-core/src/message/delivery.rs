@@ -5,6 +5,7 @@ use std::fmt;
 use sha2::{Digest, Sha256};
 
 use super::MessageId;
+use super::subject_tag::{SubjectTag, payload_part};
 use crate::error::{Error, Result};
 
 /// The first bytes of the fingerprint (content hash) of a message from `Inbox::enqueue`. That hash also covers the
@@ -28,6 +29,7 @@ const CONTENT_MARK: &[u8] = b"enq1";
 pub struct Delivery {
     id: MessageId,
     fingerprint: Option<Fingerprint>,
+    subject: Option<SubjectTag>,
     /// Whether a duplicate is an error if its payload hash, `fingerprint`, differs from the hash stored for this id.
     is_verified: bool,
     token: Option<i64>,
@@ -39,6 +41,7 @@ impl Delivery {
         Self {
             id,
             fingerprint: None,
+            subject: None,
             is_verified: false,
             token: None,
         }
@@ -62,6 +65,15 @@ impl Delivery {
         self
     }
 
+    /// Makes the fingerprint cover the subject too. Subjects are compared only between deliveries whose `source`, such
+    /// as the name of a queue, is equal.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_subject(mut self, source: impl IntoIterator<Item = u8>, subject: &str) -> Self {
+        self.subject = Some(SubjectTag::new(source, subject));
+        self
+    }
+
     /// Marks this as the delivery of a message that you have leased through [`Pending`](crate::Pending). `token` is the
     /// lease's fencing token.
     ///
@@ -78,15 +90,30 @@ impl Delivery {
         self.id
     }
 
-    /// Returns the payload's fingerprint, if there is one.
+    /// Returns the fingerprint to store in the message's record, if there is one.
     pub const fn fingerprint(&self) -> Option<Fingerprint> {
-        self.fingerprint
+        match (self.fingerprint, self.subject) {
+            (Some(payload), Some(subject)) => Some(subject.add_to(payload)),
+            (fingerprint, _) => fingerprint,
+        }
+    }
+
+    /// If `stored` proves that its record belongs to another message, returns the hash that tells this message from
+    /// that one: the hash of only the payload or, if the payloads are equal, the fingerprint with the subject.
+    #[doc(hidden)]
+    pub fn difference_from(&self, stored: Fingerprint) -> Option<Fingerprint> {
+        let given = self.fingerprint().filter(|given| given.contradicts(stored))?;
+        if given.has_same_payload(stored) {
+            Some(given)
+        } else {
+            self.fingerprint
+        }
     }
 
     /// Returns the payload hash to compare with the hash stored for this id, or `None` if this delivery skips the
     /// comparison.
     pub(crate) fn fingerprint_to_verify(&self) -> Option<Fingerprint> {
-        self.fingerprint.filter(|_| self.is_verified)
+        self.fingerprint().filter(|_| self.is_verified)
     }
 
     /// Returns the fencing token of the lease, if there is one.
@@ -129,6 +156,9 @@ impl TryFrom<Result<MessageId>> for Delivery {
 ///
 /// Compute the fingerprint from bytes that are the same in every delivery: the payload as the broker stores it, without
 /// headers.
+///
+/// A `Consumer` may replace the last 8 bytes with a hash of the subject, so the fingerprint in its record need not
+/// equal [`Fingerprint::of`] the payload. A claim with the same payload is still a duplicate.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Fingerprint([u8; 16]);
 
@@ -160,12 +190,29 @@ impl Fingerprint {
 
     /// Returns whether two fingerprints prove that their messages differ.
     ///
-    /// There are two kinds of fingerprint. One hashes only the payload. The other, for enqueued messages, also hashes
-    /// the subject and headers, and starts with `CONTENT_MARK`. The two kinds differ even for the same message, so a
-    /// mixed pair proves nothing.
+    /// There are two kinds of fingerprint. One hashes the payload, and may have a `SubjectTag`. The other, for enqueued
+    /// messages, also hashes the subject and headers, and starts with `CONTENT_MARK`. The two kinds differ even for the
+    /// same message, so a mixed pair proves nothing.
     #[doc(hidden)]
     pub fn contradicts(self, other: Self) -> bool {
-        self != other && self.0.starts_with(CONTENT_MARK) == other.0.starts_with(CONTENT_MARK)
+        match (self.0.starts_with(CONTENT_MARK), other.0.starts_with(CONTENT_MARK)) {
+            (true, true) => self != other,
+            (false, false) => {
+                let tags = SubjectTag::of(self).zip(SubjectTag::of(other));
+                !self.has_same_payload(other) || tags.is_some_and(|(one, other)| one.contradicts(other))
+            }
+            _ => false,
+        }
+    }
+
+    /// Returns whether two fingerprints hash the same payload, whatever their subjects.
+    #[doc(hidden)]
+    pub fn has_same_payload(self, other: Self) -> bool {
+        if SubjectTag::of(self).or(SubjectTag::of(other)).is_some() {
+            payload_part(&self) == payload_part(&other)
+        } else {
+            self == other
+        }
     }
 
     /// Creates a fingerprint from bytes that were read from a store.
@@ -207,5 +254,13 @@ mod tests {
         let fingerprint = Fingerprint::of("abc");
         assert_eq!(fingerprint.to_string(), "ba7816bf8f01cfea414140de5dae2223");
         assert_eq!(Fingerprint::from_bytes(fingerprint.into()), fingerprint);
+    }
+
+    #[test]
+    fn fingerprint_with_a_subject_keeps_its_stored_format() {
+        // The published FNV-1a hashes of "a" and "foobar" are e40c292c and bf9cf968.
+        let delivery = MessageId::new("17").unwrap().with_payload("abc");
+        let fingerprint = delivery.with_subject(*b"a", "foobar").fingerprint().unwrap();
+        assert_eq!(fingerprint.to_string(), "ba7816bf8f01cfeaf5b1ec20cdd7f99c");
     }
 }

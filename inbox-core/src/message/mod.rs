@@ -7,6 +7,7 @@ pub(crate) mod headers;
 mod id;
 mod key;
 pub(crate) mod ordered;
+mod subject_tag;
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -39,6 +40,9 @@ pub struct Message {
     pub payload: Vec<u8>,
     /// The message's position at the broker, for logs and operators: stream and sequence, or topic, partition and
     /// offset.
+    ///
+    /// Start it with the name of the stream, topic or queue, and a slash. A consumer compares the subjects of two
+    /// messages with one id only if that name is equal.
     pub origin: String,
     /// When the message was published, by the broker's clock.
     pub published_at: Option<SystemTime>,

@@ -25,6 +25,7 @@ mod rejections;
 #[path = "../../../tests/delivery-limits/restarts.rs"]
 mod restarts;
 mod settings;
+mod subjects;
 
 use std::io::{BufRead, BufReader, Write};
 use std::time::Duration;

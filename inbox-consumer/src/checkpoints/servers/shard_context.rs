@@ -106,11 +106,12 @@ impl ShardContext {
         self.gap_check.turn_off();
     }
 
-    /// Returns what a record must match to prove that `message` was processed: the id, and also the payload if the
+    /// Returns what a record must match to prove that `message` was processed: the id, and also the fingerprint if the
     /// consumer would dead-letter `message` for reusing another message's id.
     pub(crate) fn delivery(&self, message: &Message) -> Delivery {
         let delivery = self.reused_ids.comparison().delivery(message.id, message);
         match delivery.fingerprint() {
+            // A follow-up's fingerprint covers only its payload.
             Some(payload) if follow_up_mark::is_marked(message, payload) => Delivery::new(message.id),
             _ => delivery,
         }

@@ -1,6 +1,7 @@
 //! [`RecordStore`]: the store operations that checkpoints need, with timeouts.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::mem;
 use std::time::SystemTime;
 
 use async_trait::async_trait;
@@ -46,29 +47,23 @@ impl RecordStore {
     /// Returns the deliveries that have no committed record. Two kinds of record do not count:
     ///
     /// - A record marked as unfinished, whose handler's effects may be incomplete.
-    /// - A record whose payload fingerprint differs from the delivery's, since it belongs to another message.
+    /// - A record whose fingerprint contradicts the delivery's, since it belongs to another message.
     pub(crate) async fn find_missing(&self, deliveries: &[Delivery]) -> Result<HashSet<Delivery>> {
-        let claims = self.look_up(deliveries.iter().map(Delivery::id).collect()).await?;
-        let (mut missing, mut reused) = (HashSet::new(), Vec::new());
-        for delivery in deliveries {
-            match (
-                claims.get(&delivery.id()).and_then(finished_record),
-                delivery.fingerprint(),
-            ) {
-                (None, _) => drop(missing.insert(*delivery)),
-                (Some(record), Some(fingerprint))
-                    if record.fingerprint.is_some_and(|stored| stored.contradicts(fingerprint)) =>
-                {
-                    reused.push((*delivery, collision_id(delivery.id(), fingerprint)?));
+        let mut missing = HashSet::new();
+        let mut remaining: Vec<_> = deliveries.iter().map(|delivery| (*delivery, delivery.id())).collect();
+        while !remaining.is_empty() {
+            let claims = self.look_up(remaining.iter().map(|(_, id)| *id).collect()).await?;
+            for (delivery, id) in mem::take(&mut remaining) {
+                let Some(record) = claims.get(&id).and_then(finished_record) else {
+                    missing.insert(delivery);
+                    continue;
+                };
+                // A worker dead-letters a message whose id a different message has, and records it under a new id.
+                if let Some(difference) = record.fingerprint.and_then(|stored| delivery.difference_from(stored)) {
+                    remaining.push((delivery, collision_id(id, difference)?));
                 }
-                (Some(_), _) => {}
             }
         }
-        // The `reused` messages share their id with a different message. A worker dead-letters such a message and
-        // records it under a new id (`collision_id`), so look for a record with that id too.
-        let claims = self.look_up(reused.iter().map(|(_, id)| *id).collect()).await?;
-        reused.retain(|(_, id)| claims.get(id).and_then(finished_record).is_none());
-        missing.extend(reused.into_iter().map(|(delivery, _)| delivery));
         Ok(missing)
     }
 

@@ -24,13 +24,13 @@ impl RoutedMessage {
     /// message first arrived before that fallback was configured, it was dead-lettered and recorded under the
     /// position-based id.
     pub(super) fn deliveries(&self) -> impl Iterator<Item = Delivery> {
-        let (aliases, fingerprint) = (self.fetched.aliases, self.delivery.fingerprint());
-        let former =
-            (aliases.former_ids()).filter_map(move |id| Some(Delivery::new(id).with_fingerprint(fingerprint?)));
+        let Fetched { aliases, message, .. } = &self.fetched;
+        let is_compared = self.delivery.fingerprint().is_some();
+        let former = aliases.former_ids().filter(move |_| is_compared);
         [self.delivery]
             .into_iter()
             .chain(aliases.position.map(Delivery::new))
-            .chain(former)
+            .chain(former.map(|id| id.with_payload(&message.payload)))
     }
 }
 

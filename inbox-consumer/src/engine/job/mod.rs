@@ -220,7 +220,7 @@ pub(crate) enum Progress {
     Stranded(Error),
     /// The message must become a dead letter because its id is already recorded. There are two cases:
     ///
-    /// - The recorded message had a different payload.
+    /// - The recorded message had a different payload or subject.
     /// - This message arrived without an id, and the id that we derived on retry (its [`LateId`]) is the recorded one.
     Mismatch(Error),
     /// The broker has revoked the delivery, for example in a rebalance.
@@ -258,7 +258,7 @@ pub(crate) enum PayloadMatch {
 impl PayloadMatch {
     pub(crate) fn of(duplicate: Delivery, record: Processed) -> Self {
         match duplicate.fingerprint().zip(record.fingerprint) {
-            Some((delivered, stored)) if delivered == stored => Self::Same,
+            Some((delivered, stored)) if delivered.has_same_payload(stored) => Self::Same,
             Some((delivered, stored)) if delivered.contradicts(stored) => Self::Different,
             _ => Self::NotCompared,
         }
@@ -440,8 +440,8 @@ impl JobState {
     }
 }
 
-/// Derives a new id for a message that reuses another message's id with a different payload. The message is
-/// dead-lettered under the new id. `fingerprint` is the hash of its payload.
+/// Derives a new id for a message that reuses another message's id. The message is dead-lettered under the new id.
+/// `fingerprint` is its [difference](Delivery::difference_from) from the other message.
 pub(crate) fn collision_id(id: MessageId, fingerprint: Fingerprint) -> Result<MessageId, Error> {
     MessageId::from_parts([id.to_string(), fingerprint.to_string()])
 }

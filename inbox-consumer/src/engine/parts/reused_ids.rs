@@ -86,6 +86,11 @@ impl ReusedIds {
         self.stores_collisions && self.comparison() == Comparison::On && is_due()
     }
 
+    /// Returns whether the lookup must also find the dead letters that this version stores.
+    pub(crate) fn always_looks_up(&self) -> bool {
+        matches!(*self.lookups.lock(), Lookups::Always)
+    }
+
     /// Warns if a message that we skipped without comparing its payload looks like a different message.
     ///
     /// Call this only after the transaction ends. The earlier message with that id may be in the same batch, and until

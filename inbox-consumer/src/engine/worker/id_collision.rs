@@ -1,7 +1,11 @@
-//! Handles a producer that sends two different payloads with the same id.
+//! Handles a producer that sends two different messages with the same id.
 //!
 //! Suppose that message B reuses the id of message A. B becomes a dead letter. Its id is already in use, so we store it
-//! under a *collision id*, which we derive from that id and a hash of the payload.
+//! under a *collision id*, which we derive from that id and a hash of the payload. If A has the same payload, the hash
+//! also covers the subject.
+//!
+//! Message C may have the id and payload of B, but a third subject. C then collides with A, and again with B at B's
+//! collision id, so its own collision id takes two steps to derive.
 //!
 //! A duplicate of B finds A's record, and so arrives at the same collision id. If A's record had been purged, the
 //! duplicate would look new and run. We therefore redate A's record whenever B arrives, which costs other messages
@@ -14,12 +18,13 @@ use inbox_core::for_consumers::state::{GroupState, is_refusal};
 use inbox_core::for_consumers::{self, meter};
 use inbox_core::store::internal::fitting;
 use inbox_core::{
-    Claim, Delivery, Error, ErrorKind, Fingerprint, InboxStore, MessageId, Processed, Result, Transactions, from_ticks,
-    to_ticks,
+    Claim, Delivery, Error, ErrorKind, Fingerprint, InboxStore, Message, MessageId, Processed, Result, Transactions,
+    from_ticks, to_ticks,
 };
 
 use crate::broker::aliases::Aliases;
 use crate::engine::job::{BatchLimit, Job, Progress, collision_id};
+use crate::engine::options::Comparison;
 use crate::engine::parts::Shard;
 use crate::engine::parts::reused_ids::Lookups;
 use crate::engine::store::{AnyInbox, begin_own, may_have_records, with_store_timeout};
@@ -27,7 +32,11 @@ use crate::engine::store::{AnyInbox, begin_own, may_have_records, with_store_tim
 /// The precision that `Checkpoints::redate_record` requires.
 const PRECISION: Duration = Duration::from_millis(1);
 
-/// Decides what happens to jobs whose claims found a different payload. Call this after the rollback.
+/// The fingerprints with which [`collision_id`] is applied to a message's id, in this order: that of the payload, and
+/// that with the subject.
+type Derivation = [Option<Fingerprint>; 2];
+
+/// Decides what happens to jobs whose claims found a different message. Call this after the rollback.
 ///
 /// If the other message's record still exists, the job becomes a dead letter. Otherwise, the job claims its id again:
 /// the record has been purged, or belonged to an earlier message in the batch that we have just rolled back.
@@ -36,11 +45,10 @@ pub(super) async fn resolve_mismatches(shard: &Shard, jobs: Vec<&mut Job>) -> Re
     let claims = peek(inbox, jobs.iter().flat_map(|job| ids(job)).collect()).await?;
     let records = redate_all(shard, claims).await?;
     for job in jobs {
-        let payload = Fingerprint::of(&job.message().payload);
-        let differs = |id| records.get(&id).is_some_and(|stored| stored.contradicts(payload));
-        if ids(job).any(differs) {
+        let delivery = Comparison::On.delivery(job.message().id, job.message());
+        if let Some(difference) = ids(job).find_map(|id| delivery.difference_from(*records.get(&id)?)) {
             meter::differing_duplicate(inbox.group());
-            assign_collision_id(job)?;
+            assign_collision_id(job, difference)?;
             // After a restart, Debezium resends many changes with new timestamps. Blocking would stop all their keys.
             job.pending.blocks_key = false;
             job.progress = Progress::Mismatch(mismatch_error(inbox));
@@ -100,7 +108,7 @@ async fn redate(
 }
 
 fn mismatch_error(inbox: &AnyInbox) -> Error {
-    const CAUSE: &str = "a message with a different payload already has this id, so this one has not run";
+    const CAUSE: &str = "a message with a different payload or subject already has this id, so this one has not run";
     if inbox.store().pending().is_none() {
         let text = format!(
             "{CAUSE}. This store cannot keep dead letters, so the message stays with the broker. Have the producer \
@@ -115,13 +123,12 @@ fn mismatch_error(inbox: &AnyInbox) -> Error {
     Error::new(ErrorKind::PayloadMismatch, text).with_possible_effects()
 }
 
-/// Gives the message a new id, because a message with a different payload already uses its current one.
+/// Gives the message a new id, because a different message already uses its current one.
 ///
-/// The new *collision id* is derived from the old id and the payload, so every redelivery gets the same one. Collision
-/// ids are stored, so the derivation must never change.
-fn assign_collision_id(job: &mut Job) -> Result<()> {
+/// The new *collision id* is derived from the old id and `fingerprint`, so every redelivery gets the same one.
+/// Collision ids are stored, so the derivation must never change.
+fn assign_collision_id(job: &mut Job, fingerprint: Fingerprint) -> Result<()> {
     let message = &mut job.pending.message;
-    let fingerprint = Fingerprint::of(&message.payload);
     message.id = collision_id(message.id, fingerprint)?;
     if let Some(id) = &mut job.aliases.alternate_id {
         *id = collision_id(*id, fingerprint)?;
@@ -131,12 +138,30 @@ fn assign_collision_id(job: &mut Job) -> Result<()> {
 
 /// Recognizes redeliveries of messages that were dead-lettered for reusing an id, and gives each the id that its dead
 /// letter was stored under (its *collision id*).
-pub(super) async fn restore_collision_ids(shard: &Shard, jobs: Vec<&mut Job>) -> Result<()> {
-    let ids_per_job = jobs.iter().map(|job| collision_ids(job)).collect::<Result<Vec<_>>>()?;
-    let claims = find_records(shard, ids_per_job.concat()).await?;
-    for (job, ids) in jobs.into_iter().zip(ids_per_job) {
-        if ids.iter().any(|id| claims.get(id).is_some_and(Claim::is_duplicate)) {
-            assign_collision_id(job)?;
+pub(super) async fn restore_collision_ids(shard: &Shard, mut jobs: Vec<&mut Job>) -> Result<()> {
+    let with_subjects = shard.reused_ids.always_looks_up();
+    let mut candidates = Vec::with_capacity(jobs.len());
+    for (index, job) in jobs.iter().enumerate() {
+        for derivation in derivations(job.message(), with_subjects) {
+            for id in ids(job) {
+                let id = derivation.into_iter().flatten().try_fold(id, collision_id)?;
+                candidates.push((index, derivation, id));
+            }
+        }
+    }
+    let all = candidates.iter().map(|(.., id)| *id).collect();
+    let claims = find_records(shard, all).await?;
+    candidates.retain(|(index, _, id)| {
+        let Some(Claim::Duplicate(record)) = claims.get(id) else {
+            return false;
+        };
+        let delivery = Comparison::On.delivery(*id, jobs[*index].message());
+        (record.fingerprint).is_none_or(|stored| delivery.difference_from(stored).is_none())
+    });
+    candidates.dedup_by_key(|(index, ..)| *index);
+    for (index, derivation, _) in candidates {
+        for fingerprint in derivation.into_iter().flatten() {
+            assign_collision_id(jobs[index], fingerprint)?;
         }
     }
     Ok(())
@@ -157,7 +182,9 @@ pub(super) async fn restore_former_ids(shard: &Shard, jobs: Vec<&mut Job>) -> Re
     let claims = find_records(shard, all).await?;
     for (job, (payload, ids)) in jobs.into_iter().zip(candidates) {
         let is_own = |id: &MessageId| match claims.get(id) {
-            Some(Claim::Duplicate(record)) => record.fingerprint == Some(payload),
+            Some(Claim::Duplicate(record)) => record
+                .fingerprint
+                .is_some_and(|stored| stored.has_same_payload(payload)),
             _ => false,
         };
         if let Some(id) = ids.into_iter().find(is_own) {
@@ -217,8 +244,11 @@ fn ids(job: &Job) -> impl Iterator<Item = MessageId> + use<> {
     [job.message().id].into_iter().chain(job.aliases.alternate_id)
 }
 
-/// Returns the ids that [`assign_collision_id`] would give this job.
-fn collision_ids(job: &Job) -> Result<Vec<MessageId>> {
-    let fingerprint = Fingerprint::of(&job.message().payload);
-    ids(job).map(|id| collision_id(id, fingerprint)).collect()
+/// Returns the ways in which the message may have got a collision id. Version 0.1 used only the first.
+fn derivations(message: &Message, with_subject: bool) -> impl Iterator<Item = Derivation> + use<> {
+    let payload = Fingerprint::of(&message.payload);
+    let whole = Comparison::compared_delivery(message.id, message, payload).fingerprint();
+    let subject = whole.filter(|whole| with_subject && *whole != payload);
+    let all = [[Some(payload), None], [None, subject], [Some(payload), subject]];
+    all.into_iter().take(if subject.is_some() { all.len() } else { 1 })
 }
