@@ -2,10 +2,14 @@
 
 use std::time::Duration;
 
-use inbox_core::{Error, ErrorKind, Result, Risk};
+use inbox_core::store::internal::{AcceptedRisks, reject_faults};
+use inbox_core::{Health, Result, Risk};
 use rusqlite::Connection;
 
-use super::{query_value, wal};
+use super::{once, query_value, wal};
+use crate::error;
+
+const WHAT: &str = "check the connection's settings";
 
 /// Values of `PRAGMA synchronous`.
 const FULL: u8 = 2;
@@ -31,26 +35,55 @@ pub(crate) fn replace_defaults(connection: &Connection) -> rusqlite::Result<()> 
     Ok(())
 }
 
-/// Fails if the connection's settings carry a risk that is not `accepted`.
-pub(crate) fn require(connection: &Connection, accepted: &[Risk]) -> Result<()> {
-    let Some((mode, synchronous)) = settings(connection) else {
-        return Ok(());
-    };
-    let (risk, event) = match mode.as_str() {
-        "off" | "memory" => (Risk::LossOnCrash, "a crash"),
-        // This mode commits by deleting the journal, and only `EXTRA` syncs that deletion.
-        "delete" if synchronous < EXTRA => (Risk::LossOnPowerFailure, "a power failure"),
-        _ if synchronous < FULL => (Risk::LossOnPowerFailure, "a power failure"),
-        _ => return Ok(()),
-    };
-    if accepted.contains(&risk) {
-        return Ok(());
+/// Rejects connections whose settings carry a risk that the application has not accepted.
+#[derive(Debug)]
+pub(crate) struct DurabilityCheck {
+    accepted: AcceptedRisks,
+    /// The marker for [`once`]. It names the accepted risks, because tables that share a connection can differ in them.
+    marker: String,
+}
+
+impl DurabilityCheck {
+    pub(crate) fn new(accepted: AcceptedRisks) -> Self {
+        let marker = format!("SELECT 'the inbox has checked the settings with {accepted:?}'");
+        Self { accepted, marker }
     }
-    let message = format!(
-        "the connection has journal_mode = {mode} and synchronous = {synchronous}: {event} can lose the effects of \
-         acknowledged messages (to start anyway, call `.accept_risk(Risk::{risk:?})` on the `SqliteTable`); run \
-         `PRAGMA journal_mode = wal; PRAGMA synchronous = FULL` on each connection, or, if the file cannot use WAL \
-         mode, `PRAGMA journal_mode = delete; PRAGMA synchronous = EXTRA`"
-    );
-    Err(Error::new(ErrorKind::UnsafeServer, message))
+
+    pub(crate) fn accepting(&self, risk: Risk) -> Self {
+        Self::new(self.accepted.with(risk))
+    }
+
+    /// Like [`require`](Self::require), but skips a connection that has passed before.
+    pub(crate) fn require_once(&self, connection: &Connection) -> Result<()> {
+        once(connection, &self.marker, WHAT, || {
+            self.require(connection).or_else(|_| {
+                // A connection notices only with its next read that another one has enabled WAL mode. We do not read
+                // first, because a deferred transaction that has read cannot wait for the write lock.
+                query_value::<i64>(connection, "PRAGMA schema_version", []).map_err(error::could_not(WHAT))?;
+                self.require(connection)
+            })
+        })
+    }
+
+    pub(crate) fn require(&self, connection: &Connection) -> Result<()> {
+        let Some((mode, synchronous)) = settings(connection) else {
+            return Ok(());
+        };
+        let (risk, event) = match mode.as_str() {
+            "off" | "memory" => (Risk::LossOnCrash, "a crash"),
+            // This mode commits by deleting the journal, and only `EXTRA` syncs that deletion.
+            "delete" if synchronous < EXTRA => (Risk::LossOnPowerFailure, "a power failure"),
+            _ if synchronous < FULL => (Risk::LossOnPowerFailure, "a power failure"),
+            _ => return Ok(()),
+        };
+        let problem = format!(
+            "the connection of a `SqliteTable` has journal_mode = {mode} and synchronous = {synchronous}: {event} \
+             loses the most recent records and effects"
+        );
+        let remedy = "run `PRAGMA journal_mode = wal; PRAGMA synchronous = FULL` on each connection, or, if the file \
+                      cannot use WAL mode, `PRAGMA journal_mode = delete; PRAGMA synchronous = EXTRA`";
+        let mut health = Health::new();
+        self.accepted.report(&mut health, risk, &problem, remedy);
+        reject_faults(&health)
+    }
 }

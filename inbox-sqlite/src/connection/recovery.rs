@@ -17,17 +17,11 @@ use std::io::ErrorKind::{InvalidInput, NotFound, ReadOnlyFilesystem, Unsupported
 use std::sync::{Mutex, PoisonError};
 
 use inbox_core::{Error, ErrorKind, Result};
-use rusqlite::{Connection, StatementStatus};
+use rusqlite::Connection;
 
-use crate::error;
+use super::once;
 
 const WHAT: &str = "sync the write-ahead log";
-
-/// A dummy statement that serves as a per-connection flag for "the WAL has been synced".
-///
-/// The application may own the connection, so its statement cache is the only place where we can keep state. We run
-/// this statement after syncing, and later check SQLite's run count for it. If the cache evicts the statement, we just
-/// sync again.
 const MARKER: &str = "SELECT 'the inbox has synced the log'";
 
 /// The database paths about which we have already warned, or `None` for the warning about non-UTF-8 paths. The set is
@@ -40,12 +34,7 @@ const MAX_WARNINGS: usize = 100;
 /// Call this only after the connection has read from the database. The first read is when SQLite recovers any unsynced
 /// commits of a killed process.
 pub(crate) fn sync_log_once(connection: &Connection) -> Result<()> {
-    let mut marker = connection.prepare_cached(MARKER).map_err(error::could_not(WHAT))?;
-    if marker.get_status(StatementStatus::Run) == 0 {
-        sync_log(connection)?;
-        marker.exists([]).map_err(error::could_not(WHAT))?;
-    }
-    Ok(())
+    once(connection, MARKER, WHAT, || sync_log(connection))
 }
 
 fn sync_log(connection: &Connection) -> Result<()> {

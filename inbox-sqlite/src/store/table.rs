@@ -4,6 +4,7 @@ use std::fmt;
 
 use inbox_core::for_consumers::Enqueuing;
 use inbox_core::for_consumers::timers::{Rest, TimerChange};
+use inbox_core::store::internal::AcceptedRisks;
 use inbox_core::{
     Cancellation, Claim, ConsumerGroup, Delivery, Enqueued, Key, MessageId, NewMessage, Resolution, Result, Risk,
     SchemaVersion, Timer, check_name,
@@ -12,6 +13,7 @@ use rusqlite::{Connection, Transaction};
 
 use crate::claim::Claims;
 use crate::connection::attached::AttachedFiles;
+use crate::connection::durability::DurabilityCheck;
 use crate::connection::recovery::sync_log_once;
 use crate::pending::{self, Messages};
 use crate::schema::{DEFAULT_NAME, Names};
@@ -51,14 +53,15 @@ const MAX_NAME_BYTES: usize = 63;
 ///   after a deferred transaction has read, the claim fails with
 ///   [`ErrorKind::Conflict`](inbox_core::ErrorKind::Conflict), regardless of the busy timeout.
 /// - Use WAL mode, and keep `synchronous` at its default, `FULL`. Otherwise, a power failure can undo the commit of an
-///   acknowledged message. [`setup`](Self::setup) checks both on its connection. On macOS, also enable `fullfsync`.
+///   acknowledged message, so `SqliteTable` checks each connection once, and fails with
+///   [`ErrorKind::UnsafeServer`](inbox_core::ErrorKind::UnsafeServer). On macOS, also enable `fullfsync`.
 /// - Write your changes to the database file that contains the inbox, because SQLite does not commit attached files
 ///   atomically in WAL mode. `SqliteTable` logs a warning, once, if it finds an attached file.
 #[derive(Debug)]
 pub struct SqliteTable {
     pub(crate) sql: Statements,
     pub(crate) attached: AttachedFiles,
-    pub(crate) accepted_risks: Vec<Risk>,
+    pub(crate) durability: DurabilityCheck,
 }
 
 impl SqliteTable {
@@ -81,15 +84,14 @@ impl SqliteTable {
         Self {
             sql: Statements { names, claims, pending },
             attached: AttachedFiles::default(),
-            accepted_risks: Vec::new(),
+            durability: DurabilityCheck::new(AcceptedRisks::default()),
         }
     }
 
-    /// Lets [`setup`](Self::setup) succeed although the connection's settings carry this risk. By default, no risk is
-    /// accepted.
+    /// Allows connections whose settings carry this risk. By default, no risk is accepted.
     #[must_use]
     pub fn accept_risk(mut self, risk: Risk) -> Self {
-        self.accepted_risks.push(risk);
+        self.durability = self.durability.accepting(risk);
         self
     }
 
@@ -111,7 +113,7 @@ impl SqliteTable {
     }
 
     pub(crate) fn claim(&self, tx: &Connection, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<Vec<Claim>> {
-        self.attached.check_connection(tx);
+        self.check_connection(tx)?;
         let claims = self.sql.claims.claim(tx, group, deliveries)?;
         // The existing record may come from a process that was killed before its fsync. A duplicate writes nothing, so
         // the caller's commit will not fsync either. Sync the WAL ourselves, so that the record is durable before the
@@ -152,7 +154,7 @@ impl SqliteTable {
     }
 
     fn enqueue(&self, tx: &Connection, new: &Enqueuing) -> Result<Enqueued> {
-        let stored = self.messages(tx, &new.pending.group).enqueue(&new.pending, new.delay);
+        let stored = self.messages(tx, &new.pending.group)?.enqueue(&new.pending, new.delay);
         let outcome = new.finish(stored)?;
         if outcome != Enqueued::New {
             sync_log_once(tx)?;
@@ -193,7 +195,7 @@ impl SqliteTable {
     ///
     /// Returns the same errors as [`Inbox::cancel`](inbox_core::Inbox::cancel).
     pub fn cancel_in(&self, tx: &Transaction<'_>, group: &ConsumerGroup, id: MessageId) -> Result<Cancellation> {
-        let deleted = self.messages(tx, group).replace(id, None)?;
+        let deleted = self.messages(tx, group)?.replace(id, None)?;
         if deleted.is_some() {
             let key = Key::new(group.clone(), id);
             self.sql
@@ -206,7 +208,7 @@ impl SqliteTable {
     }
 
     fn change_timer(&self, tx: &Transaction<'_>, change: &TimerChange) -> Result<Cancellation> {
-        let messages = self.messages(tx, change.slot.group());
+        let messages = self.messages(tx, change.slot.group())?;
         let previous = messages.replace(change.slot.id(), change.replacement())?;
         if previous.is_none() && change.replacement().is_none() {
             sync_log_once(tx)?;
@@ -217,9 +219,14 @@ impl SqliteTable {
         }
     }
 
-    fn messages<'a>(&'a self, tx: &'a Connection, group: &'a ConsumerGroup) -> Messages<'a> {
+    fn messages<'a>(&'a self, tx: &'a Connection, group: &'a ConsumerGroup) -> Result<Messages<'a>> {
+        self.check_connection(tx)?;
+        Ok(self.sql.messages(tx, group))
+    }
+
+    fn check_connection(&self, tx: &Connection) -> Result<()> {
         self.attached.check_connection(tx);
-        self.sql.messages(tx, group)
+        self.durability.require_once(tx)
     }
 }
 

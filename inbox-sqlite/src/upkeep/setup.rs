@@ -1,6 +1,6 @@
 //! Creates the tables, and migrates older ones in short transactions.
 
-use inbox_core::{Result, Risk, SchemaVersion};
+use inbox_core::{Result, SchemaVersion};
 use rusqlite::{Connection, TransactionBehavior};
 
 use super::migrations::{self, NEW_COLUMNS};
@@ -30,7 +30,8 @@ pub(super) enum Step {
 
 impl SqliteTable {
     /// Returns the SQL that creates the tables or migrates them from an older [`SchemaVersion`]. Use it if another tool
-    /// manages your database schema. Run it in one transaction.
+    /// manages your database schema. Run it in one transaction. It does not enable WAL mode, so
+    /// [configure the connection](Self) yourself.
     ///
     /// SQLite cannot add a column conditionally, so the script fails with "duplicate column name" if the tables are
     /// already up to date. To check the tables on every startup, call [`setup`](Self::setup) instead.
@@ -67,10 +68,10 @@ impl SqliteTable {
         // An existing deployment may depend on its journal mode, for example on a network file system or for backups
         // that copy one file, so its operator must decide.
         let is_new = self.sql.version(connection).map_err(error::could_not(SETUP))?.is_none();
-        if is_new && !self.accepted_risks.contains(&Risk::LossOnPowerFailure) {
+        if is_new && self.durability.require(connection).is_err() {
             durability::replace_defaults(connection).map_err(error::could_not(SETUP))?;
         }
-        durability::require(connection, &self.accepted_risks)?;
+        self.durability.require(connection)?;
         // `is_set_up` scans all pending messages, so run it before taking the write lock.
         let is_set_up = is_set_up(&self.sql, connection).map_err(error::could_not(SETUP))?;
         if is_set_up && checkpoints::has_table(connection, &self.sql.names) {

@@ -23,9 +23,11 @@ fn warning_for_duplicate(mut connection: Connection) -> String {
 }
 
 #[test]
-fn default_connection_is_warned_only_about_its_journal_mode() {
+fn connection_with_a_rollback_journal_is_warned_only_about_its_journal_mode() {
     let folder = tempfile::tempdir().unwrap();
-    let warning = warning_for_duplicate(Connection::open(folder.path().join("test.db")).unwrap());
+    let connection = Connection::open(folder.path().join("test.db")).unwrap();
+    connection.pragma_update(None, "synchronous", "EXTRA").unwrap();
+    let warning = warning_for_duplicate(connection);
     assert!(warning.contains("sqlite_not_in_wal_mode"), "{warning}");
     assert!(warning.contains("PRAGMA journal_mode = wal"), "{warning}");
     assert!(

@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use inbox_core::{Cancellation, ConsumerGroup, Enqueued, Inbox, NewMessage};
+use inbox_core::{Cancellation, ConsumerGroup, Enqueued, Inbox, NewMessage, Risk};
 use inbox_sqlite::rusqlite::config::DbConfig;
 use inbox_sqlite::rusqlite::{Connection, Transaction};
 use inbox_sqlite::{SqliteInbox, SqliteTable};
@@ -36,7 +36,8 @@ impl Machine {
             .set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)
             .unwrap();
         let tx = connection.transaction().unwrap();
-        let claim = SqliteTable::default().try_claim_in(&tx, &GROUP, id(name));
+        let table = SqliteTable::default().accept_risk(Risk::LossOnPowerFailure);
+        let claim = table.try_claim_in(&tx, &GROUP, id(name));
         assert!(claim.unwrap().is_new());
         tx.execute("INSERT INTO effects VALUES (?1)", [name]).unwrap();
         tx.commit().unwrap();
@@ -119,8 +120,8 @@ fn commit_on_a_default_connection_is_durable_only_after_setup() {
     let Some(Machine { disk, .. }) = &Machine::new() else {
         return;
     };
-    let table = SqliteTable::default();
     for runs_setup in [false, true] {
+        let mut table = SqliteTable::default();
         let path = disk.path().join(format!("{runs_setup}.db"));
         let mut connection = Connection::open(&path).unwrap();
         connection.execute_batch("CREATE TABLE effects (name TEXT)").unwrap();
@@ -128,6 +129,7 @@ fn commit_on_a_default_connection_is_durable_only_after_setup() {
             table.setup(&mut connection).unwrap();
         } else {
             connection.execute_batch(&table.setup_sql()).unwrap();
+            table = table.accept_risk(Risk::LossOnPowerFailure);
         }
         drop(connection);
         disk.sync();

@@ -1,8 +1,22 @@
-//! Settings of an application's connection that `SqliteTable::setup` rejects.
+//! Settings of an application's connection that `SqliteTable` rejects.
 
-use inbox_core::{ErrorKind, Risk};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use inbox_core::{Claim, ConsumerGroup, ErrorKind, NewMessage, Result, Risk, Timer};
 use inbox_sqlite::SqliteTable;
 use inbox_sqlite::rusqlite::Connection;
+use inbox_sqlite::rusqlite::hooks::{AuthAction, AuthContext, Authorization};
+
+use crate::{Database, id};
+
+/// Commits even after an error, so that a later claim shows whether anything was written.
+fn claim(table: &SqliteTable, connection: &mut Connection, name: &str) -> Result<Claim> {
+    let tx = connection.transaction().unwrap();
+    let claim = table.try_claim_in(&tx, &ConsumerGroup::new("billing")?, id(name));
+    tx.commit().unwrap();
+    claim
+}
 
 fn journal_mode(connection: &Connection) -> String {
     let mode = connection.query_row("PRAGMA journal_mode", [], |row| row.get(0));
@@ -57,4 +71,57 @@ fn first_setup_replaces_only_the_default_settings() {
         table.setup(&mut connection).unwrap();
         assert_eq!(journal_mode(&connection), mode);
     }
+}
+
+#[test]
+fn default_connection_is_rejected_without_setup_and_before_any_write() {
+    let folder = tempfile::tempdir().unwrap();
+    let open = || Connection::open(folder.path().join("test.db")).unwrap();
+    let (table, mut connection) = (SqliteTable::default(), open());
+    connection.execute_batch(&table.setup_sql()).unwrap();
+    let accepting = SqliteTable::default().accept_risk(Risk::LossOnPowerFailure);
+    assert!(claim(&accepting, &mut connection, "accepted").unwrap().is_new());
+
+    let (tx, group) = (connection.transaction().unwrap(), "billing".try_into().unwrap());
+    let (message, timer) = (NewMessage::new("a", "").unwrap(), Timer::new("a", "").unwrap().id("a"));
+    for error in [
+        table.try_claim_in(&tx, &group, id("a")).unwrap_err(),
+        table.enqueue_in(&tx, &group, message).unwrap_err(),
+        table.cancel_in(&tx, &group, id("a")).unwrap_err(),
+        table.set_timer_in(&tx, &group, timer).unwrap_err(),
+    ] {
+        assert_eq!(error.kind(), ErrorKind::UnsafeServer, "{error}");
+    }
+    tx.commit().unwrap();
+
+    // The first connection has not read since the mode changed.
+    open().execute_batch("PRAGMA journal_mode = wal").unwrap();
+    assert!(claim(&table, &mut connection, "a").unwrap().is_new());
+    let pending = connection.query_row("SELECT count(*) FROM inbox_pending", [], |row| row.get(0));
+    assert_eq!(pending, Ok(0));
+}
+
+#[test]
+fn each_connection_is_checked_once() {
+    let (database, table) = (Database::new(), SqliteTable::default());
+    let mut connection = database.connect();
+    table.setup(&mut connection).unwrap();
+    let reads = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&reads);
+    let count = move |context: AuthContext<'_>| {
+        if matches!(context.action, AuthAction::Pragma { pragma_name, .. } if pragma_name == "synchronous") {
+            counted.fetch_add(1, Ordering::Relaxed);
+        }
+        Authorization::Allow
+    };
+    connection.authorizer(Some(count)).unwrap();
+    for name in ["a", "b", "c"] {
+        assert!(claim(&table, &mut connection, name).unwrap().is_new());
+    }
+    assert_eq!(reads.load(Ordering::Relaxed), 1);
+
+    let mut other = database.connect();
+    other.execute_batch("PRAGMA synchronous = NORMAL").unwrap();
+    let error = claim(&table, &mut other, "d").unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::UnsafeServer, "{error}");
 }

@@ -18,7 +18,7 @@ impl AcceptedRisks {
     /// Adds an unsafe setting to `health`: as a warning if its `risk` is accepted, and otherwise as a fault.
     pub fn report(self, health: &mut Health, risk: Risk, problem: &str, remedy: &str) {
         if self.0 & 1 << risk as u8 == 0 {
-            let choice = format!("to start anyway, call `.accept_risk(Risk::{risk:?})` on the store's builder");
+            let choice = format!("to start anyway, call `.accept_risk(Risk::{risk:?})` when you build the store");
             // The remedy comes last, because it can end with SQL that the operator copies.
             health.fault(format!("{problem} ({choice})"), remedy);
         } else {
