@@ -340,6 +340,6 @@ groups:
           runbook: runbooks/late-timer.md
           summary: "{{ $labels.messaging_consumer_group_name }}: a schedule has skipped runs"
           description: >-
-            Its policy or an operator may want that, but a deployment can also have removed the schedule. First, look for
+            Its policy or an operator may want that, but an outage can also be the cause. First, look for
             the codes schedule_runs_skipped and schedule_removed, and for "skipping" at level INFO, in the consumers'
             logs.

@@ -58,7 +58,7 @@ pub(crate) enum TimerCommand {
         /// The name of the timer or schedule
         name: String,
     },
-    /// Cancel a timer, or skip a schedule's next run. To remove a schedule, deploy your application without it
+    /// Cancel a timer, or skip a schedule's next run. Removes a schedule that no running consumer declares
     Cancel {
         /// The name of the timer or schedule
         name: String,

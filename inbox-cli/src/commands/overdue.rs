@@ -60,9 +60,13 @@ pub(super) async fn report<S: Store>(session: &Session<S>, groups: &[ConsumerGro
             }
         };
         for Overdue { kind, name, since } in found {
-            let (noun, list) = match kind {
-                WorkKind::Messages => ("message", "pending list"),
-                WorkKind::Timers => ("timer or schedule", "timers"),
+            let (noun, list, if_removed) = match kind {
+                WorkKind::Messages => ("message", "pending list", ""),
+                WorkKind::Timers => (
+                    "timer or schedule",
+                    "timers",
+                    "; cancel a schedule that was removed from the code",
+                ),
             };
             let problem = format!(
                 "the group {group} has overdue work: the {noun} {} has been due since {}",
@@ -71,7 +75,7 @@ pub(super) async fn report<S: Store>(session: &Session<S>, groups: &[ConsumerGro
             );
             let remedy = format!(
                 "see `{}`, and check that a consumer or relay of this group is running and keeping up; if the group \
-                 was renamed, follow \"Changing a running service\" in the guide",
+                 was renamed, follow \"Changing a running service\" in the guide{if_removed}",
                 session.suggest.in_group(group, list)
             );
             health.warning(problem, remedy);

@@ -173,7 +173,11 @@ async fn request<S: Store>(session: &Session<S>, name: &str, request: TimerReque
     tracing::info!(%group, timer = %name, change, "an operator changed a timer");
     let result = match (request, &timer.schedule) {
         (TimerRequest::Cancel, None) => "is cancelled".into(),
-        (TimerRequest::Cancel, Some(_)) => format!("skips its run at {}", time(timer.next)),
+        (TimerRequest::Cancel, Some(_)) => format!(
+            "skips its run at {}. If no running consumer declares it, it is removed in about an hour, with its missed \
+             runs",
+            time(timer.next)
+        ),
         (_, None) => "fires as soon as a consumer of the group sees this".into(),
         (_, Some(_)) => "gets an additional run as soon as a consumer of the group sees this".into(),
     };

@@ -28,14 +28,10 @@ const BATCH_SIZE: u32 = 100;
 const LOOKUP_CONCURRENCY: usize = 2;
 
 /// How many times we put an overdue schedule back in the queue before we warn that no running consumer declares it.
-/// This takes about an hour. A consumer that does declare the schedule resets the count.
-const RELEASES_UNTIL_UNDECLARED: u32 = 2_400;
-/// The count at which we delete an undeclared schedule, a week after the warning.
-///
-/// A schedule that was removed from the code looks like one whose process is down. The week outlasts an outage. Keeping
-/// the row forever would make a schedule that returns months later catch up on all those months.
-const RELEASES_UNTIL_REMOVED: u32 = RELEASES_UNTIL_UNDECLARED + 7 * 24;
-const UNDECLARED_RELEASE_DELAY: Duration = Duration::from_secs(60 * 60);
+/// This takes about an hour. A consumer that does declare the schedule resets the count, as does an operator's request.
+const RELEASES_UNTIL_UNDECLARED: u32 = 60;
+/// This delays no run, because a consumer that declares the schedule evaluates it even if its row is not due.
+const UNDECLARED_RELEASE_DELAY: Duration = Duration::from_secs(60);
 /// How many times we put an overdue schedule back in the queue before we delete it, if the schedules seem to have moved
 /// to another shard. They may really have just moved to this shard, and the wait gives this process time to notice.
 const MAX_MOVED_RELEASES: u32 = 10;
@@ -86,7 +82,9 @@ impl Slots<'_> {
                 Ok(None) if location == ScheduleLocation::OtherShard => self.release_moved(row).await?,
                 Ok(None) => {
                     batch.needs_evaluation = true;
-                    self.release(row, "", RELEASE_DELAY.pause_after(1)).await?;
+                    let update = Update::new(row.message.lease(), AfterUpdate::Due(RELEASE_DELAY.pause_after(1)));
+                    // Restart the count. It is not zero, so that the evaluation rewrites the row with its due time.
+                    self.update(update.attempts(1).error("")).await?;
                 }
                 Err(error) => self.fail(row, &error).await?,
             }
@@ -166,20 +164,22 @@ impl Slots<'_> {
         Ok(())
     }
 
+    /// Keeps a schedule that this consumer does not declare, until an operator cancels it. A schedule that was removed
+    /// from the code looks like one whose process is down, however long we wait.
+    ///
+    /// To a consumer that declares the schedule, a cancel request only means "skip the next run". We therefore delete
+    /// the schedule only if no such consumer has carried out the request within [`RELEASES_UNTIL_UNDECLARED`].
     async fn release_undeclared(&self, row: &PendingMessage) -> Result<()> {
-        const REASON: &str = "it waits for a consumer that declares it, and is removed after a week without one";
-        let releases = row.message.attempt;
-        if releases < RELEASES_UNTIL_UNDECLARED {
-            return self.release(row, REASON, RELEASE_DELAY.pause_after(1)).await;
-        }
-        let slot = Slot::read(row)?;
-        if releases < RELEASES_UNTIL_REMOVED && slot.request != Some(TimerRequest::Cancel) {
+        const REASON: &str = "it waits for a consumer that declares it; without one, canceling or skipping its next \
+                              run removes the schedule";
+        let (releases, slot) = (row.message.attempt, Slot::read(row)?);
+        if releases < RELEASES_UNTIL_UNDECLARED || slot.request != Some(TimerRequest::Cancel) {
             if releases == RELEASES_UNTIL_UNDECLARED {
                 tracing::warn!(
                     code = "schedule_undeclared",
                     group = %self.inbox.group(), schedule = row.message.original_id,
-                    help = "Start a consumer that defines the schedule within a week, or it is removed with its missed \
-                            runs. No action is needed if it was removed from the code on purpose. Logged once.",
+                    help = "Start a consumer that defines the schedule. If it was removed from the code on purpose, \
+                            run `inbox timers cancel NAME --group GROUP`, which drops its missed runs. Logged once.",
                     "a cron schedule is overdue because no running consumer defines it; its runs wait for one"
                 );
             }
@@ -198,7 +198,7 @@ impl Slots<'_> {
                 %group, schedule, times,
                 help = "No action is needed if the schedule was removed from the code on purpose. Otherwise, deploy a \
                         consumer that defines it. `times` is the number of dropped runs.",
-                "removed a cron schedule that no running consumer defines; its missed runs are dropped"
+                "removed a canceled cron schedule that no running consumer defines; its missed runs are dropped"
             );
         }
         Ok(())

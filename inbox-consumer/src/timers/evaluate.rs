@@ -109,7 +109,7 @@ impl Slots<'_> {
         };
         // Rewriting the schedule's row repairs two things:
         // - It resets the attempt count, which grows while the schedule is overdue. At a high count, the schedule would
-        //   be deleted as abandoned.
+        //   be reported as undeclared.
         // - It revives a row that is stored as discarded, which old data can contain.
         let needs_reset = |row: &PendingMessage| row.message.attempt > 0 || row.state != PendingState::Waiting;
         let has_work = !is_paused && (request.is_some() || snapshot.as_ref().is_some_and(needs_reset));

@@ -8,7 +8,7 @@ use inbox_core::operators::TimerRequest;
 use inbox_core::store::internal::{Call, CallKind, Hook, Hooked};
 use inbox_core::{BoxError, Checkpoints, Error, ErrorKind, Inbox, Result, Timer, Transactions};
 use inbox_test_support::{events, warnings};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::Level;
 
 use crate::store::Tx;
@@ -44,15 +44,6 @@ async fn deploy(inbox: &Billing, schedule: Option<&Schedule>, time: Duration) {
         consumer.until(sleep(time)).run_parallel(routes).await.unwrap();
     };
     tokio::join!(run(), run());
-}
-
-/// Runs processes without the schedule for 90 minutes, and then once an hour, which keeps a long test fast.
-async fn deploy_without_schedule(inbox: &Billing, hours: u32) {
-    deploy(inbox, None, 90 * MINUTE).await;
-    for _ in 0..hours {
-        sleep(HOUR).await;
-        deploy(inbox, None, 5 * SECOND).await;
-    }
 }
 
 /// Returns the times of the runs, in minutes after `start`.
@@ -92,13 +83,14 @@ async fn deployment_changes_and_removes_a_schedule() {
     );
 
     let removal = async {
-        deploy_without_schedule(&inbox, 7 * 24 - 2).await;
-        assert_eq!(inbox.timers(9, 9).await.unwrap().len(), 1);
-        deploy(&inbox, None, 3 * HOUR).await;
+        deploy(&inbox, None, 90 * MINUTE).await;
+        let canceled = inbox.request_timer("report", TimerRequest::Cancel).await;
+        assert!(canceled.unwrap().is_some());
+        deploy(&inbox, None, 90 * MINUTE).await;
     };
     let dropped = events(Level::WARN, "code=schedule_removed", Box::pin(removal)).await;
     assert!(
-        matches!(&dropped[..], [only] if only["times"].parse::<u32>().unwrap() >= 7 * 24 * 15),
+        matches!(&dropped[..], [only] if only["times"].parse::<u32>().unwrap() >= 2 * 15),
         "{dropped:?}"
     );
     assert_eq!(minutes(&inbox, hour), [12, 16]);
@@ -106,25 +98,38 @@ async fn deployment_changes_and_removes_a_schedule() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn schedule_catches_up_after_a_weekend_without_its_process_unless_it_was_canceled() {
-    for is_canceled in [false, true] {
-        let (inbox, hour) = at_ten_past().await;
-        let schedule = Schedule::every("report", 20 * MINUTE).unwrap();
-        deploy(&inbox, Some(&schedule), MINUTE).await;
-        let weekend = Box::pin(deploy_without_schedule(&inbox, 60));
-        assert_eq!(warnings("code=schedule_undeclared", weekend).await.len(), 1);
-        if is_canceled {
-            inbox
-                .request_timer("report", TimerRequest::Cancel)
-                .await
-                .unwrap()
-                .unwrap();
-            deploy(&inbox, None, 90 * MINUTE).await;
+async fn undeclared_schedule_is_kept_with_one_warning_and_catches_up_when_it_returns() {
+    let (inbox, hour) = at_ten_past().await;
+    let schedule = Schedule::every("report", HOUR).unwrap();
+    deploy(&inbox, Some(&schedule), MINUTE).await;
+    let a_month = async {
+        for _ in 0..30 * 24 {
+            sleep(HOUR).await;
+            let consumer = Consumer::from_store(inbox.clone()).until_drained();
+            let drain = consumer.run_parallel(Routes::new(()).on("orders", note));
+            timeout(MINUTE, Box::pin(drain)).await.unwrap().unwrap();
         }
-        deploy(&inbox, Some(&schedule), MINUTE).await;
-        let missed = (20..=61 * 60 + 40).step_by(20).filter(|_| !is_canceled);
-        assert_eq!(minutes(&inbox, hour), missed.collect::<Vec<u64>>());
-    }
+    };
+    assert_eq!(warnings("code=schedule_undeclared", Box::pin(a_month)).await.len(), 1);
+    let (listed, count) = (inbox.timers(9, 9).await.unwrap(), effects(&inbox).len());
+    assert!(listed[0].error.contains("declares") && count == 0, "{listed:?}");
+
+    deploy(&inbox, Some(&schedule), MINUTE).await;
+    let missed: Vec<u64> = (1..=30 * 24).map(|hours| hours * 60).collect();
+    assert_eq!(minutes(&inbox, hour)[..missed.len()], missed);
+}
+
+#[tokio::test(start_paused = true)]
+async fn cancel_only_skips_a_run_if_the_schedule_returns_within_an_hour() {
+    let (inbox, hour) = at_ten_past().await;
+    let schedule = Schedule::every("report", HOUR).unwrap();
+    deploy(&inbox, Some(&schedule), MINUTE).await;
+    deploy(&inbox, None, 2 * HOUR).await;
+    let canceled = inbox.request_timer("report", TimerRequest::Cancel).await;
+    assert!(canceled.unwrap().is_some());
+    deploy(&inbox, None, 55 * MINUTE).await;
+    deploy(&inbox, Some(&schedule), MINUTE).await;
+    assert_eq!(minutes(&inbox, hour), [120, 180]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -32,7 +32,9 @@ pub(crate) use self::times::Times;
 /// the times of both definitions apply. While no process is running, the definition that was in use last determines
 /// which runs are missed.
 ///
-/// To remove a schedule, deploy without it. If it returns within a week, the runs in between count as missed.
+/// To remove a schedule, deploy without it, and then [cancel](inbox_core::operators::TimerRequest::Cancel) it with
+/// `inbox timers cancel`. Otherwise, the store keeps the schedule, and if it returns, the runs in between count as
+/// missed.
 #[derive(Debug, Clone)]
 #[must_use = "a schedule does nothing until a consumer has it"]
 pub struct Schedule {
