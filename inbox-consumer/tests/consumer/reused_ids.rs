@@ -191,8 +191,8 @@ async fn follow_up_is_compared_with_that_of_version_0_1_or_of_the_applications_o
     let event = |name: &str, time: &str| outbox.follow_up_as(&order, name, time).subject("events");
     let mut tx = setup.store().begin().await.unwrap();
     // Version 0.1 recorded a follow-up like any other message.
-    let old = NewMessage::from(event("old", "9:00").message);
-    for sent in [old, event("old", "9:00"), event("own", "9:00")] {
+    let [old, equal] = ["old", "equal"].map(|name| NewMessage::from(event(name, "9:00").message));
+    for sent in [old, equal, event("old", "9:00"), event("own", "9:00")] {
         outbox.send(&mut tx, sent).await.unwrap();
     }
     assert!(outbox.send(&mut tx, event("old", "9:01")).await.is_err());
@@ -200,17 +200,20 @@ async fn follow_up_is_compared_with_that_of_version_0_1_or_of_the_applications_o
 
     let outcome = setup.inbox.process(order.id, async |tx| {
         for (name, time, expected) in [
-            ("old", "9:01", Ok(Enqueued::Duplicate)),
+            ("old", "9:01", Err(ErrorKind::PayloadMismatch)),
+            ("equal", "9:00", Ok(Enqueued::Duplicate)),
             ("own", "9:00", Ok(Enqueued::Duplicate)),
             ("own", "9:01", Err(ErrorKind::PayloadMismatch)),
         ] {
             let sent = outbox.send(tx, event(name, time)).await;
             assert_eq!(sent.map_err(|error| error.kind()), expected);
         }
+        let rerun = outbox.send(tx, event("old", "9:01").first_wins()).await?;
+        assert_eq!(rerun, Enqueued::Duplicate);
         Ok::<_, BoxError>(())
     });
     assert!(outcome.await.unwrap().may_acknowledge());
-    assert_eq!(outbox.inbox().count_pending().await.unwrap().waiting, 2);
+    assert_eq!(outbox.inbox().count_pending().await.unwrap().waiting, 3);
 }
 
 #[tokio::test(start_paused = true)]

@@ -29,10 +29,11 @@ pub(crate) fn fingerprint(content: Fingerprint, sender: Option<&ConsumerGroup>) 
 /// Returns whether the follow-up with the [`fingerprint`] `given` repeats the one that was recorded with `stored`:
 /// their content is equal, or handlers of one group have sent both.
 ///
-/// Outside a handler, the content must be equal, because the caller's own transaction may have written the record. A
-/// record without a sender counts as a handler's own, so that a message from before the upgrade can run again.
+/// Outside a handler, the content must be equal, because the caller's own transaction may have written the record. That
+/// also applies to a record of version 0.1, which does not name its sender. If we assumed a rerun, we would drop
+/// another group's event, whereas a failed rerun keeps its message.
 pub(crate) fn repeats(given: Fingerprint, stored: Fingerprint) -> bool {
     let (given, stored) = (given.as_bytes(), stored.as_bytes());
-    let has_other_sender = stored[FORMAT] == HAS_SENDER && stored[SENDER] != given[SENDER];
-    given[CONTENT] == stored[CONTENT] || (given[SENDER] != NO_HANDLER && !has_other_sender)
+    let has_same_sender = stored[FORMAT] == HAS_SENDER && stored[SENDER] == given[SENDER];
+    given[CONTENT] == stored[CONTENT] || (has_same_sender && given[SENDER] != NO_HANDLER)
 }
