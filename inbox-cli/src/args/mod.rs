@@ -291,8 +291,9 @@ complete_at, age_seconds, state";
 
 const RELEASE: &str = "\
 Use this after you stop consuming a topic or rename a subscription. A replay still skips the
-messages that the released checkpoints cover, but other messages can be processed again once their
-records are purged. If a consumer resumes a released checkpoint, purges wait for it again.
+messages that the released checkpoints cover, but other messages become dead letters once their
+records are purged. If checkpoints are off, they can be processed again. If a consumer resumes a
+released checkpoint, purges wait for it again.
 
 JSON: group, result, count";
 

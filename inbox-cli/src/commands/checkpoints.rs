@@ -145,7 +145,8 @@ async fn release<S: Store>(session: &Session<S>, older_than: Duration, yes: bool
     if !yes {
         let consequence = format!(
             "purges will stop waiting for the checkpoints of {group} that no consumer has updated for {age}, so \
-             messages that those checkpoints do not cover can be processed twice if you read their partitions again"
+             messages that those checkpoints do not cover can become dead letters if you read their partitions again, \
+             or be processed twice if checkpoints are off"
         );
         confirm(&consequence, "Release the checkpoints?", "nothing was released")?;
     }

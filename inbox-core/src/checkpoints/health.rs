@@ -28,7 +28,8 @@ impl<S: InboxStore> Inbox<S> {
                 %group, reason = problem,
                 help = format!(
                     "No data is at risk yet. `reason` names the partition. To fix this, {ABANDONED_REMEDY}. After a \
-                     release, reading that partition again can repeat effects."
+                     release, reading that partition again can create dead letters, or repeat effects if checkpoints \
+                     are off."
                 ),
                 "a partition's checkpoint has had no consumer for a day; newer records cannot be purged, so the table \
                  grows"

@@ -39,9 +39,9 @@ impl<S: InboxStore> Inbox<S> {
     /// Purges keep the records of messages that a checkpoint does not list as finished yet. After you stop reading a
     /// topic or rename a subscription, its checkpoint never catches up, so release it.
     ///
-    /// A replay still skips the messages that a released checkpoint marks as finished. **The partition's other messages
-    /// can be processed again** once their records are purged, and the consumer warns about that. If a consumer resumes
-    /// the checkpoint, purges wait for it again.
+    /// A replay still skips the messages that a released checkpoint marks as finished. Once the records of the other
+    /// messages are purged, a replay makes those messages dead letters. **Without checkpoints, it processes them
+    /// again.** If a consumer resumes the checkpoint, purges wait for it again.
     ///
     /// If you drop the future, only some checkpoints may be released.
     ///

@@ -267,5 +267,10 @@ async fn consumer_notices_what_a_purge_has_deleted_behind_a_released_checkpoint(
         assert!(error.to_string().contains("may have processed"), "{error}");
         assert_eq!(world.tally(), [0, 5, 0]);
         assert!(world.inbox().purge_delay().await.unwrap() > day);
+
+        world.checkpointing = Checkpointing::On;
+        world.broker.lock().quirks.drops_acks = false;
+        let counts = world.run().await;
+        assert_eq!((counts.processed, counts.dead, world.tally()), (0, 5, [0, 5, 0]));
     }
 }

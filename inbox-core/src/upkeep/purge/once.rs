@@ -199,8 +199,8 @@ async fn release_stalled(table: &mut CheckpointTable<'_>, group: &ConsumerGroup,
                     reset replays all later messages too. If the partition is still in use, fix the cause in `reason`: \
                     start its consumer, or check the broker. The purge waited three retention periods; see \
                     docs/src/purges.md.",
-            "old records are now being purged although this partition's checkpoint is stuck; replaying its messages \
-             could repeat effects"
+            "old records are now being purged although this partition's checkpoint is stuck; a replay can create \
+             dead letters, or repeat effects if checkpoints are off"
         );
     }
     Ok(())
