@@ -1,7 +1,9 @@
 //! [`Builder`], which configures and connects a store.
 
 use std::num::NonZeroUsize;
+use std::slice;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 #[cfg(doc)]
@@ -30,7 +32,8 @@ impl RedisInbox {
     /// Returns [`ErrorKind::InvalidInput`] if the URL is invalid or names a database that the server lacks,
     /// [`ErrorKind::Unavailable`] if the server does not respond, and [`ErrorKind::Denied`] if it rejects the
     /// credentials or is in protected mode. Returns [`ErrorKind::UnsafeServer`] if the server's settings can lose or
-    /// repeat effects, as Redis's defaults do, unless you [accept the risk](Builder::accept_risk).
+    /// repeat effects, as Redis's defaults do, unless you [accept the risk](Builder::accept_risk). If the server
+    /// is too busy to report its settings, the first transaction or lease checks them instead.
     pub async fn connect(url: impl IntoServers) -> Result<Self> {
         Self::builder().connect(url).await
     }
@@ -183,7 +186,7 @@ impl Builder {
     /// the [prefix](Self::prefix) has no hash tag.
     pub async fn connect_to(self, servers: &Servers) -> Result<RedisInbox> {
         let store = self.connect_unchecked(servers).await?;
-        reject_unsafe_settings(&store).await?;
+        reject_unsafe_settings(&store, slice::from_ref(&store)).await?;
         Ok(store)
     }
 
@@ -228,6 +231,7 @@ impl Builder {
             ttl_scans: Arc::default(),
             last_estimates: Arc::default(),
             accepted_risks: self.accepted_risks,
+            has_deferred_check: Arc::default(),
         }
     }
 }
@@ -237,12 +241,16 @@ pub(crate) fn no_hash_tag(prefix: &str) -> Error {
     Error::invalid("prefix", prefix, why)
 }
 
-/// Redis has no tables, so an application may never call `setup`, which checks the settings too.
-pub(crate) async fn reject_unsafe_settings(store: &impl InboxStore) -> Result<()> {
+/// Checks the settings of `store`, which consists of `shards`. Redis has no tables, so an application may never call
+/// `setup`, which checks them too.
+pub(crate) async fn reject_unsafe_settings(store: &impl InboxStore, shards: &[RedisInbox]) -> Result<()> {
     let mut health = Health::new();
     if let Err(error) = store.check_durability(&mut health).await {
         // A consumer waits for a server that is loading its data or blocked by a script, so we must not fail here.
-        tracing::debug!(%error, "cannot check all of the server's settings");
+        tracing::debug!(%error, "cannot check all of the server's settings yet");
+        for shard in shards {
+            shard.has_deferred_check.store(true, Ordering::Relaxed);
+        }
     }
     reject_faults(&health)
 }

@@ -3,9 +3,10 @@
 use std::error::Error as StdError;
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-use inbox_core::store::internal::AcceptedRisks;
+use inbox_core::store::internal::{AcceptedRisks, require_durability};
 use inbox_core::store::{Due, UnfinishedEnqueues};
 use inbox_core::{
     Acquired, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, ErrorKind, Health,
@@ -53,6 +54,8 @@ pub struct RedisInbox {
     pub(crate) ttl_scans: Arc<TtlScans>,
     pub(crate) last_estimates: Arc<Mutex<Statistics>>,
     pub(crate) accepted_risks: AcceptedRisks,
+    /// Whether a transient error has kept `connect` from checking the server's settings, and no check has passed since.
+    pub(crate) has_deferred_check: Arc<AtomicBool>,
 }
 
 impl RedisInbox {
@@ -71,6 +74,14 @@ impl RedisInbox {
     /// hash tag.
     pub fn tagged(&self, name: &str) -> String {
         self.db.keys.tagged(name)
+    }
+
+    async fn run_deferred_check(&self) -> Result<()> {
+        if self.has_deferred_check.load(Ordering::Relaxed) {
+            Box::pin(require_durability(self)).await?;
+            self.has_deferred_check.store(false, Ordering::Relaxed);
+        }
+        Ok(())
     }
 }
 
@@ -118,6 +129,7 @@ impl InboxStore for RedisInbox {
 #[async_trait]
 impl Transactions for RedisInbox {
     async fn begin(&self) -> Result<RedisTx> {
+        self.run_deferred_check().await?;
         self.permits.begin(&self.guards).await
     }
 
@@ -147,6 +159,7 @@ impl Transactions for RedisInbox {
     }
 
     async fn mark_processed(&self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<()> {
+        self.run_deferred_check().await?;
         self.pending.mark_processed(group, deliveries).await
     }
 
@@ -217,6 +230,8 @@ impl Pending for RedisInbox {
     }
 
     async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
+        // If only the commit were rejected, each attempt would repeat the work under the lease.
+        self.run_deferred_check().await?;
         self.pending.acquire(key, lease).await
     }
 

@@ -33,9 +33,7 @@ impl PendingStore {
         let (now, found): (i64, Vec<(Option<String>, Fields)>) = self.watch(tx, group, leases, find).await?;
         let now = from_ticks(now, MICROSECOND).unwrap_or(UNIX_EPOCH);
         let error = format!("{FAILED_COMMAND}; {}", PendingMessage::CHECK_EFFECTS);
-        let settle = self
-            .db
-            .script(lua!("../../transaction/lua/own_errors", "unfinished", "settle"), group);
+        let settle = self.db.script(lua!(shared "own_errors", "unfinished", "settle"), group);
         let mut settle = settle.arg((&self.db.keys.probe, error, PendingMessage::EFFECTS_NOTE));
         let mut finish = self.db.script(lua!("unfinished", "finish_settle"), group);
         let mut undos = Vec::new();

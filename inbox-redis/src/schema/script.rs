@@ -10,10 +10,15 @@ pub(crate) struct Script {
 }
 
 /// Builds a static [`Script`] from `common.lua` followed by the named files in the calling module's `lua` directory.
+/// A first name that is marked `shared` is a file next to `common.lua`.
 macro_rules! lua {
-    ($($name:literal),+) => {{
+    ($(shared $shared:literal,)? $($name:literal),+) => {{
         static SCRIPT: $crate::schema::Script = $crate::schema::Script {
-            text: concat!(include_str!("../schema/lua/common.lua"), $(include_str!(concat!("lua/", $name, ".lua"))),+),
+            text: concat!(
+                include_str!("../schema/lua/common.lua"),
+                $(include_str!(concat!("../schema/lua/", $shared, ".lua")),)?
+                $(include_str!(concat!("lua/", $name, ".lua"))),+
+            ),
             hashed: std::sync::OnceLock::new(),
         };
         &SCRIPT

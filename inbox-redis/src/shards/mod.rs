@@ -90,18 +90,16 @@ impl Builder {
             let why = format!("it must be between 1 and {MAX_SHARDS}");
             return Err(Error::invalid("number of shards", &count.to_string(), why));
         };
-        let root = self.clone().connect_to(servers).await?;
+        let root = self.connect_unchecked(servers).await?;
         let stores = self.stores(servers, &root, count)?;
+        let shards = Shards { stores };
+        reject_unsafe_settings(&shards, shards.stores()).await?;
         let stored_count = match StoredSchema::read(&root.db).await?.shards {
             Some(stored_count) => stored_count,
             None if count > 1 && is_in_use(&root).await? => 1,
             None => save_shard_count(&root, count).await?,
         };
         require_shards(&root.db, stored_count, count)?;
-        let shards = Shards { stores };
-        if count > 1 {
-            reject_unsafe_settings(&shards).await?;
-        }
         Ok(shards)
     }
 

@@ -7,9 +7,12 @@ use super::RedisTx;
 use crate::connection::pipeline;
 use crate::schema::ScriptCall;
 
-const COUNT_ERRORS: &str = concat!(include_str!("lua/own_errors.lua"), include_str!("lua/count_errors.lua"));
+const COUNT_ERRORS: &str = concat!(
+    include_str!("../schema/lua/own_errors.lua"),
+    include_str!("lua/count_errors.lua")
+);
 const MARK_ON_ERROR: &str = concat!(
-    include_str!("lua/own_errors.lua"),
+    include_str!("../schema/lua/own_errors.lua"),
     include_str!("lua/mark_on_error.lua")
 );
 
@@ -78,6 +81,9 @@ impl ErrorWatch {
 
     /// Returns the commands that complete a commit which was marked although no command has failed. The counts also
     /// include errors that a handler's script has caught.
+    ///
+    /// If these commands never reach the server, the result is that of a lost reply: the messages stay unfinished or
+    /// dead, and only an operator can make them run again.
     pub(super) fn unmark(&self, tx: &RedisTx) -> Pipeline {
         let mut unmark = eval(include_str!("lua/unmark.lua"), &self.keys);
         for answer in &self.answers {

@@ -13,9 +13,10 @@ use inbox_test_servers::{Fault, Redis};
 use inbox_test_support::OneMessage;
 use tokio::sync::oneshot;
 
-use crate::{Database, WAIT, id, proxy_before};
+use crate::{Database, WAIT, id, proxy_before, while_dropping};
 
 const MINUTE: Duration = Duration::from_secs(60);
+const CATCHES_AN_ERROR: &str = "redis.call('INCR', KEYS[1]) redis.pcall('LPUSH', KEYS[1], 1)";
 
 /// Enqueues `a`, `b` and `next`, which has the ordering key of `a`. Returns a transaction that has settled the first
 /// two, and written the answer of `a`.
@@ -135,7 +136,6 @@ async fn successful_commit_is_one_request() {
 
 #[tokio::test]
 async fn error_that_a_script_catches_makes_no_dead_letter() {
-    const SCRIPT: &str = "redis.call('INCR', KEYS[1]) redis.pcall('LPUSH', KEYS[1], 1)";
     for (builder, expires) in [
         (RedisInbox::builder(), false),
         (RedisInbox::builder().retention(60 * MINUTE), true),
@@ -143,7 +143,7 @@ async fn error_that_a_script_catches_makes_no_dead_letter() {
         let database = Database::new().await;
         let inbox = database.inbox_with(builder, &database.url).await;
         let mut tx = settle_two(&inbox).await;
-        tx.pipe().cmd("EVAL").arg((SCRIPT, 1, database.effect("a")));
+        tx.pipe().cmd("EVAL").arg((CATCHES_AN_ERROR, 1, database.effect("a")));
         inbox.store().commit(tx).await.unwrap();
         assert_processed(&database).await;
         for kind in ["", "answer:"] {
@@ -151,6 +151,28 @@ async fn error_that_a_script_catches_makes_no_dead_letter() {
             assert_eq!(database.run::<i64>(cmd("TTL").arg(key)).await > 0, expires);
         }
     }
+}
+
+#[tokio::test]
+async fn caught_error_loses_and_repeats_nothing_if_its_dead_letters_cannot_be_deleted() {
+    let database = Database::new().await;
+    let (proxy, url) = proxy_before(&database.url);
+    let inbox = database.inbox_with(RedisInbox::builder(), &url).await;
+    let mut tx = settle_two(&inbox).await;
+    tx.pipe().cmd("EVAL").arg((CATCHES_AN_ERROR, 1, database.effect("a")));
+    let commit = while_dropping(&proxy, b"Deletes the dead letters", inbox.store().commit(tx));
+    let error = commit.await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
+
+    for name in ["a", "b"] {
+        let dead = inbox.find_pending(id(name)).await.unwrap().unwrap();
+        assert!(dead.state == PendingState::Dead && dead.may_have_effects(), "{dead:?}");
+        assert_eq!(dead.message.payload, name.as_bytes());
+        let redelivered = database.process(&inbox, name).await;
+        assert!(matches!(redelivered, Ok(Outcome::Duplicate(_))), "{redelivered:?}");
+    }
+    assert!(inbox.store().take(inbox.group(), 9, MINUTE).await.unwrap().is_empty());
+    assert_eq!(database.count_effects("a").await, 1);
 }
 
 #[tokio::test]

@@ -152,6 +152,18 @@ fn proxy_before(url: &str) -> (Proxy, String) {
     (proxy, url)
 }
 
+/// Runs `operation` while the proxy drops each request that contains `text`, including the store's retries.
+async fn while_dropping<T>(proxy: &Proxy, text: &'static [u8], operation: impl Future<Output = T>) -> T {
+    let mut operation = Box::pin(operation);
+    loop {
+        proxy.swallow(&[text]);
+        if let Ok(result) = tokio::time::timeout(std::time::Duration::from_millis(10), &mut operation).await {
+            proxy.swallow(&[]);
+            return result;
+        }
+    }
+}
+
 fn id(message: &str) -> MessageId {
     MessageId::new(message).unwrap()
 }

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use inbox_consumer::{Consumer, MemoryBroker, Outbox};
-use inbox_core::{BoxError, ErrorKind, Inbox, Outcome, Risk};
+use inbox_core::{BoxError, ErrorKind, Inbox, Outcome, Pending, Risk};
 use inbox_redis::redis::cmd;
 use inbox_redis::{Builder, RedisInbox};
-use inbox_test_servers::Redis;
+use inbox_test_servers::{Proxy, Redis};
 
 use crate::startup::{assert_rejected, assert_starts};
-use crate::{Database, WAIT};
+use crate::{Database, WAIT, id, proxy_before, while_dropping};
 
 async fn connect(builder: Builder, server: &Redis) -> RedisInbox {
     builder.connect(server.url()).await.unwrap()
@@ -178,5 +178,52 @@ async fn durable_server_is_accepted_while_it_loads_its_data() {
     tokio::select! {
         () = database.run_words("DEBUG LOADAOF") => panic!("the load has ended"),
         () = connect_while_loading => {}
+    }
+}
+
+/// A setting that only the check of the settings reads.
+const CHECKED: &[u8] = b"no-appendfsync-on-rewrite";
+
+/// Returns the number of checks since the last call.
+fn count_checks(proxy: &Proxy) -> usize {
+    let sent = proxy.requests().concat();
+    sent.windows(CHECKED.len()).filter(|text| *text == CHECKED).count()
+}
+
+#[tokio::test]
+async fn check_that_times_out_in_connect_is_repeated_until_it_passes() {
+    let server = Redis::start(&Redis::DURABLE);
+    let database = Database::on(&server.url()).await;
+    server.run("CONFIG SET appendfsync everysec");
+    let (proxy, url) = proxy_before(&server.url());
+    let connect = Box::pin(database.inbox_with(RedisInbox::builder(), &url));
+    let inbox = while_dropping(&proxy, CHECKED, connect).await;
+
+    let (key, lease) = (inbox.key(id("a")), Duration::from_secs(60));
+    for error in [
+        database.process(&inbox, "a").await.unwrap_err(),
+        inbox.store().acquire(&key, lease).await.unwrap_err(),
+    ] {
+        assert_eq!(error.kind(), ErrorKind::UnsafeServer, "{error}");
+    }
+    assert_eq!(server.run("DBSIZE"), "0");
+
+    server.run("CONFIG SET appendfsync always");
+    proxy.requests();
+    for name in ["a", "b"] {
+        assert_eq!(database.process(&inbox, name).await.unwrap(), Outcome::Processed(()));
+    }
+    assert_eq!(count_checks(&proxy), 1);
+}
+
+#[tokio::test]
+async fn each_shard_is_checked_once() {
+    let server = Redis::start(&Redis::DURABLE);
+    let (proxy, url) = proxy_before(&server.url());
+    proxy.requests();
+    for count in [1, 2] {
+        let builder = RedisInbox::builder().prefix(format!("{{of-{count}}}:inbox"));
+        builder.connect_shards(&url.parse().unwrap(), count).await.unwrap();
+        assert_eq!(count_checks(&proxy), count);
     }
 }
