@@ -84,6 +84,8 @@ pub(crate) struct KnownLanes {
     default_turn: u64,
     /// The families that the last dequeue got jobs from, each with whether those jobs were its tenants'.
     pub(crate) served: Vec<(String, bool)>,
+    /// The size of the dequeue for which the lanes that were served last have kept their turn.
+    larger_size: Option<usize>,
     /// Whether the last dequeue was empty.
     was_empty: bool,
     /// Whether the last dequeue was empty, and had left out the priorities below some tenants.
@@ -145,11 +147,16 @@ impl KnownLanes {
         (self.was_empty, self.is_reported) = (is_empty, has_named_lanes);
     }
 
-    /// Sends the lanes that the last dequeue served behind the others, unless the next dequeue `is_larger` because most
-    /// jobs only moved. The larger dequeue must go to the lane with the flood. Otherwise, that lane would be sorted more
-    /// slowly than the others are worked, and its runnable jobs would wait for the whole flood.
-    pub(crate) fn end_turns(&mut self, is_larger: bool) {
-        for (name, is_tenants) in mem::take(&mut self.served).into_iter().filter(|_| !is_larger) {
+    /// Sends the lanes that the last dequeue served behind the others, unless dequeues are growing to get past a flood.
+    /// `larger_size` is the size of the next dequeue in that case.
+    ///
+    /// The larger dequeue must go to the lane with the flood. Otherwise, that lane would be sorted more slowly than the
+    /// others are worked, and its runnable jobs would wait for the whole flood.
+    pub(crate) fn end_turns(&mut self, larger_size: Option<usize>) {
+        // Another shard's dequeue can reset the size each time, and the turn would then never end.
+        let is_growing = larger_size > self.larger_size;
+        self.larger_size = larger_size.filter(|_| is_growing);
+        for (name, is_tenants) in mem::take(&mut self.served).into_iter().filter(|_| !is_growing) {
             self.turn += 1;
             if name.is_empty() && !is_tenants {
                 self.default_turn = self.turn;
@@ -181,5 +188,21 @@ impl KnownLanes {
             add_lane(&mut families, &Lane::of(Priority::High).to_string());
         }
         families
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lane_keeps_its_turn_only_while_its_dequeues_grow() {
+        let mut known = KnownLanes::default();
+        let turns = [Some(32), Some(64), Some(64), Some(64), None].map(|larger_size| {
+            known.served.push((String::new(), false));
+            known.end_turns(larger_size);
+            known.default_turn
+        });
+        assert_eq!(turns, [0, 0, 1, 1, 2]);
     }
 }

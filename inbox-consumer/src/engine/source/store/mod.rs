@@ -384,8 +384,8 @@ impl<'p> StoreSource<'p> {
         if was_oversized && contents.others > capacity {
             self.oversized_take_deadline = Some(Instant::now() + OVERSIZED_TAKE_TIMEOUT);
         }
-        let is_larger = self.take_size.record_take(limit, contents);
-        self.parts.shards[shard].lanes.lock().end_turns(is_larger);
+        let larger_size = self.take_size.record_take(limit, contents);
+        self.parts.shards[shard].lanes.lock().end_turns(larger_size);
         self.release_all(released);
         scheduler.resume_refilled();
     }

@@ -97,9 +97,9 @@ impl TakeSize {
         };
     }
 
-    /// Records the result of a dequeue that asked for `limit` messages. Returns whether the next dequeue is larger,
-    /// to get past a flood.
-    pub(super) fn record_take(&mut self, limit: usize, contents: Contents) -> bool {
+    /// Records the result of a dequeue that asked for `limit` messages. Returns the next dequeue's size if that
+    /// size grows to get past a flood.
+    pub(super) fn record_take(&mut self, limit: usize, contents: Contents) -> Option<usize> {
         let Contents {
             blocked,
             from_backlogs,
@@ -112,7 +112,7 @@ impl TakeSize {
             self.for_moves = MAX_UPDATES.min(2 * limit);
         }
         self.has_tenants = contents.has_tenants;
-        self.for_moves > limit
+        Some(self.for_moves).filter(|size| *size > limit)
     }
 
     /// Returns whether dequeues ignore the workers' capacity.
