@@ -151,6 +151,7 @@ impl Broker for WithOrigins {
 async fn only_subjects_that_one_source_got_from_producers_are_compared() {
     let upstream = |value| Some(("Nats-Stream-Source", value));
     let rerouted = Some(("x-death", r#"{"queue":"wait","reason":"expired"}"#));
+    let sent_as = |subject| Some(("Inbox-Subject", subject));
     #[rustfmt::skip]
     let cases = [
         ("one stream", 1, [("ORDERS/1", "placed", None), ("ORDERS/2", "paid", None)]),
@@ -158,6 +159,8 @@ async fn only_subjects_that_one_source_got_from_producers_are_compared() {
         ("one upstream", 1, [("ALL/1", "placed", upstream("EU 1 > >")), ("ALL/2", "paid", upstream("EU 2 > >"))]),
         ("two upstreams", 0, [("ALL/1", "eu.paid", upstream("EU 1")), ("ALL/2", "us.paid", upstream("US 1"))]),
         ("mirror with a transform", 0, [("ORDERS/1", "paid", None), ("MIRROR/1", "eu.paid", None)]),
+        ("mapping", 0, [("ORDERS/1", "paid.1", sent_as("paid")), ("ORDERS/2", "paid.2", sent_as("paid"))]),
+        ("merged subjects", 1, [("ORDERS/1", "all", sent_as("placed")), ("ORDERS/2", "all", sent_as("paid"))]),
         ("Kafka's retry topic", 0, [("orders/0/1", "orders", None), ("orders-retry/0/1", "orders-retry", None)]),
         ("dead letter exchange", 0, [("billing/a1/1", "paid", None), ("billing/a1/2", "retry", rerouted)]),
         ("default exchange", 0, [("billing/a1/1", "paid", None), ("billing/a1/2", "billing", None)]),

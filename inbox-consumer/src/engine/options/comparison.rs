@@ -11,6 +11,10 @@ const REROUTED_HEADER: &str = "x-death";
 /// stream can have its own subject transform.
 const UPSTREAM_HEADER: &str = "Nats-Stream-Source";
 
+/// Our JetStream publisher writes its subject to this header. A subject mapping can store two copies of one message under
+/// different subjects.
+const PUBLISHED_SUBJECT_HEADER: &str = "Inbox-Subject";
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Comparison {
     /// Payloads are not compared, and no payload hash is recorded.
@@ -36,7 +40,8 @@ impl Comparison {
         }
         let delivery = Delivery::new(id).with_fingerprint(payload);
         if has_own_subject(message) {
-            delivery.with_subject(source(message), &message.subject)
+            let subject = message.headers.get(PUBLISHED_SUBJECT_HEADER);
+            delivery.with_subject(source(message), subject.unwrap_or(&message.subject))
         } else {
             delivery
         }
