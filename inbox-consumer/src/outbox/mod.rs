@@ -122,7 +122,8 @@ impl<S: Transactions> Outbox<S> {
     /// timestamp. So does a receiver that reads this id, rather than another header or a payload field.
     ///
     /// The outbox can tell these two cases apart only in a handler that a [`Consumer`](crate::Consumer),
-    /// [`Inbox::process`] or [`Inbox::process_batch`] runs. Elsewhere, `send` fails in both.
+    /// [`Inbox::process`] or [`Inbox::process_batch`] runs. Elsewhere, or if version 0.1 sent the first follow-up,
+    /// `send` fails in both.
     pub fn follow_up_as(&self, cause: &Message, name: &str, payload: impl Into<Vec<u8>>) -> NewMessage {
         let origin = format!("{}/{}", self.inbox.group().as_str(), cause.id);
         // `from_parts` rejects blank parts, which the label `name:` rules out.

@@ -30,6 +30,9 @@ const LOOKUP_CONCURRENCY: usize = 2;
 /// How many times we put an overdue schedule back in the queue before we warn that no running consumer declares it.
 /// This takes about an hour. A consumer that does declare the schedule resets the count, as does an operator's request.
 const RELEASES_UNTIL_UNDECLARED: u32 = 60;
+
+/// Repeats the warning about an undeclared schedule once a day.
+const RELEASES_PER_WARNING: u32 = 24 * 60;
 /// This delays no run, because a consumer that declares the schedule evaluates it even if its row is not due.
 const UNDECLARED_RELEASE_DELAY: Duration = Duration::from_secs(60);
 /// How many times we put an overdue schedule back in the queue before we delete it, if the schedules seem to have moved
@@ -174,12 +177,12 @@ impl Slots<'_> {
                               run removes the schedule";
         let (releases, slot) = (row.message.attempt, Slot::read(row)?);
         if releases < RELEASES_UNTIL_UNDECLARED || slot.request != Some(TimerRequest::Cancel) {
-            if releases == RELEASES_UNTIL_UNDECLARED {
+            if releases % RELEASES_PER_WARNING == RELEASES_UNTIL_UNDECLARED {
                 tracing::warn!(
                     code = "schedule_undeclared",
                     group = %self.inbox.group(), schedule = row.message.original_id,
                     help = "Start a consumer that defines the schedule. If it was removed from the code on purpose, \
-                            run `inbox timers cancel NAME --group GROUP`, which drops its missed runs. Logged once.",
+                            run `inbox timers cancel NAME --group GROUP`, which drops its missed runs. Logged daily.",
                     "a cron schedule is overdue because no running consumer defines it; its runs wait for one"
                 );
             }
