@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use inbox_core::store::internal::{AcceptedRisks, reject_faults};
 use inbox_core::{Health, Result, Risk};
-use rusqlite::Connection;
+use rusqlite::{Connection, ErrorCode};
 
 use super::{once, query_value, wal};
 use crate::error;
@@ -17,18 +17,23 @@ const EXTRA: u8 = 3;
 
 /// Returns the journal mode and `synchronous`. Returns `None` for an in-memory or temporary database, and if the
 /// application's authorizer callback forbids pragmas.
-fn settings(connection: &Connection) -> Option<(String, u8)> {
+fn settings(connection: &Connection) -> rusqlite::Result<Option<(String, u8)>> {
     if connection.path() == Some("") {
-        return None;
+        return Ok(None);
     }
-    let mode = query_value(connection, "PRAGMA journal_mode", []).ok()?;
-    Some((mode, query_value(connection, "PRAGMA synchronous", []).ok()?))
+    let mode = query_value(connection, "PRAGMA journal_mode", []);
+    match mode.and_then(|mode| Ok((mode, query_value(connection, "PRAGMA synchronous", [])?))) {
+        Err(error) if error.sqlite_error_code() == Some(ErrorCode::AuthorizationForStatementDenied) => Ok(None),
+        // An authorizer can also turn a pragma into a statement that does nothing.
+        Err(rusqlite::Error::QueryReturnedNoRows) => Ok(None),
+        settings => settings.map(Some),
+    }
 }
 
 /// Enables WAL mode if the connection has SQLite's default settings, which are not durable. Unlike `synchronous`, WAL
 /// mode is stored in the file, so it also protects the application's other connections.
 pub(crate) fn replace_defaults(connection: &Connection) -> rusqlite::Result<()> {
-    if settings(connection).is_some_and(|(mode, synchronous)| mode == "delete" && synchronous == FULL) {
+    if settings(connection)?.is_some_and(|(mode, synchronous)| mode == "delete" && synchronous == FULL) {
         let millis: u32 = query_value(connection, "PRAGMA busy_timeout", [])?;
         wal::enable(connection, Duration::from_millis(millis.into()))?;
     }
@@ -66,7 +71,7 @@ impl DurabilityCheck {
     }
 
     pub(crate) fn require(&self, connection: &Connection) -> Result<()> {
-        let Some((mode, synchronous)) = settings(connection) else {
+        let Some((mode, synchronous)) = settings(connection).map_err(error::could_not(WHAT))? else {
             return Ok(());
         };
         let (risk, event) = match mode.as_str() {
