@@ -6,7 +6,7 @@ use crate::inbox::Inbox;
 use crate::message::MessageId;
 use crate::store::Upkeep;
 use crate::store::internal::require_durability;
-use crate::store::types::{Record, Resolution};
+use crate::store::types::{Record, Resolution, SchemaVersion};
 
 /// # For applications: tables and records
 impl<S: Upkeep> Inbox<S> {
@@ -16,8 +16,14 @@ impl<S: Upkeep> Inbox<S> {
     /// # Errors
     ///
     /// Returns [`ErrorKind::UnsafeServer`](crate::ErrorKind::UnsafeServer) if the server's settings can lose or repeat
-    /// effects, and the errors of [`Upkeep::setup`].
+    /// effects. Older data is then not migrated. Also returns the errors of [`Upkeep::setup`].
     pub async fn setup(&self) -> Result<()> {
+        match self.store.schema_version().await {
+            // A migration locks out the running version, so first make sure that this version can start.
+            Ok(Some(version)) if version < SchemaVersion::CURRENT => require_durability(self.store()).await?,
+            Err(error) if error.is_retryable() => return Err(error),
+            _ => {}
+        }
         self.store.setup().await?;
         // Some risks are properties of the tables, so the tables must exist first.
         require_durability(self.store()).await

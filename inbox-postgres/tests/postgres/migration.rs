@@ -70,6 +70,15 @@ async fn migrate(database: &Database, inbox: &Inbox<Store>, from: SchemaVersion,
     inbox.store().rollback(tx).await.unwrap();
 }
 
+#[tokio::test]
+async fn setup_does_not_migrate_if_it_rejects_the_server() {
+    let (database, inbox) = load(VERSION_2).await;
+    let before = inbox.store().schema_version().await.unwrap();
+    database.run("ALTER TABLE inbox_events SET UNLOGGED").await;
+    assert_eq!(inbox.setup().await.unwrap_err().kind(), ErrorKind::UnsafeServer);
+    assert_eq!(inbox.store().schema_version().await.unwrap(), before);
+}
+
 async fn assert_whole(inbox: &Inbox<Store>, name: &str, state: PendingState) {
     let pending = inbox.find_pending(id(name)).await.unwrap().unwrap();
     let message = &pending.message;
