@@ -160,8 +160,9 @@ impl<P> Builder<P> {
     /// # Ok(()) }
     /// ```
     ///
-    /// The reset costs one round trip per batch. With sqlx and SeaORM, it costs another after each handler that used
-    /// the transaction. Single messages and whole-batch handlers need no reset.
+    /// The reset costs one round trip per batch, unless the transaction is [chained](Self::chained_transactions). With
+    /// sqlx and SeaORM, it costs another after each handler that used the transaction. Single messages and whole-batch
+    /// handlers need no reset.
     pub fn reset_between_handlers(mut self, restore: impl Into<String>) -> Self {
         self.between_handlers = BetweenHandlers::Reset(restore.into().into());
         self

@@ -60,7 +60,8 @@ impl<P: Pool> Database<P> {
         let result = tx.conn().run(&statements).await;
         let Err(error) = result.map_err(error::from_commit::<P::Connection>) else {
             *tx.uses.get_mut() = 0;
-            (tx.idle_limit, tx.reset) = (Some(idle_limit), None);
+            tx.chain_reset(idle_limit);
+            tx.idle_limit = Some(idle_limit);
             tx.chain.transactions += 1;
             return Ok(Some(tx));
         };

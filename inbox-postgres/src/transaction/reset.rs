@@ -6,7 +6,8 @@
 //! of the session, whatever was set with `SET` before the transaction. We therefore restore:
 //!
 //! - The role and the built-in settings, which we read before the first handler. For example, PgBouncer applies a
-//!   client's `TimeZone` with `SET`. We read them in each batch, because they can differ between connections.
+//!   client's `TimeZone` with `SET`. They can differ between connections, so we read them again whenever the
+//!   connection has been in the pool.
 //! - The rest of what a pool's hook has set, with statements from the application.
 //!
 //! The guard cursor, the savepoint and the isolation level are not affected.
@@ -14,6 +15,7 @@
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use inbox_core::{Error, ErrorKind, Result};
 
@@ -69,8 +71,20 @@ impl BetweenHandlers {
 /// How to return a transaction to the state in which its first handler found it.
 pub(super) struct Reset {
     statements: String,
-    /// The transaction's `uses` when it was last in that state.
-    uses: usize,
+    /// The transaction's `uses` when it was last in that state, or `None` before its first handler.
+    uses: Option<usize>,
+}
+
+impl<P: Pool> PostgresTx<P> {
+    /// Keeps the reset for a chained transaction. The session is the same, and reading `pg_settings` takes the server
+    /// as long as several simple handlers do.
+    pub(super) fn chain_reset(&mut self, idle_limit: Duration) {
+        // The statements also restore the idle limit.
+        self.reset.take_if(|_| self.idle_limit != Some(idle_limit));
+        if let Some(reset) = &mut self.reset {
+            reset.uses = None;
+        }
+    }
 }
 
 impl<P: Pool> Database<P> {
@@ -83,14 +97,15 @@ impl<P: Pool> Database<P> {
         match &mut tx.reset {
             None => {
                 let statements = self.reset_statements(tx, restore).await?;
-                let uses = *tx.uses.get_mut();
+                let uses = Some(*tx.uses.get_mut());
                 tx.reset = Some(Box::new(Reset { statements, uses }));
                 Ok(())
             }
-            // The previous handler has not touched the connection, for example because its message is ignored.
-            Some(reset) if reset.uses == uses => Ok(()),
             Some(reset) => {
-                reset.uses = uses;
+                // The previous handler may not have touched the connection, for example because its message is ignored.
+                if reset.uses.replace(uses).is_none_or(|previous| previous == uses) {
+                    return Ok(());
+                }
                 let sent = send::<P>(tx.conn.get_mut(), &reset.statements).await;
                 tx.close_if_broken(sent)
             }

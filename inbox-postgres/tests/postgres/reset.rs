@@ -1,13 +1,16 @@
 //! The reset between the handlers of a batch, on pools that the application opened.
 
+use std::time::Duration;
+
 use inbox_consumer::Consumer;
 use inbox_core::{Error, ErrorKind, Inbox, Transactions};
 use inbox_postgres::{Builder, PostgresInbox};
-use inbox_test_servers::{PgBouncer, postgres_url};
+use inbox_test_servers::{PgBouncer, postgres_url, unique_name};
+use inbox_test_support::Wait;
 use sqlx::{AssertSqlSafe, raw_sql};
 
 use crate::consumer::{broker, finished, run_during};
-use crate::database::{Database, PoolOptions, Store, pool, proxy};
+use crate::database::{Database, PoolOptions, PostgresTx, Store, id, pool, proxy};
 use crate::requests::statements;
 use crate::support::driver::{Driver, Sqlx, for_each_driver};
 
@@ -200,4 +203,36 @@ async fn only_per_message_handlers_that_use_a_shared_transaction_pay_for_a_reset
     });
     // The startup check sends the other reset.
     assert_eq!((sparse.await.unwrap().processed, resets()), (5, 2));
+}
+
+#[tokio::test]
+async fn chained_transaction_resets_without_reading_the_session_again() {
+    const IDLE_LIMIT: Duration = Duration::from_mins(2);
+    let database = Database::new(1).await;
+    database.inbox().await;
+    let (proxy, options) = proxy(&database);
+    let builder = Store::builder(pool(options, 3).await).reset_between_handlers("");
+    let inbox = inbox(builder.chained_transactions(true));
+    let store = inbox.store();
+    // Returns the handler's session, and whether isolating the handler took a request.
+    let handle = async |tx: &mut PostgresTx| {
+        proxy.requests();
+        store.isolate_handler(tx).await.unwrap();
+        let has_sent = !proxy.requests().is_empty();
+        let read = sqlx::query_scalar(AssertSqlSafe(format!("SELECT {SESSION}")));
+        let session: String = read.fetch_one(&mut **tx).await.unwrap();
+        Sqlx::run(tx, "SET LOCAL work_mem = '9MB'").await.unwrap();
+        (session, has_sent)
+    };
+    // On a busy machine, a chain can be too old at any commit.
+    let chain = async || {
+        let (mut tx, _) = store.begin_limited(IDLE_LIMIT, None).await.unwrap();
+        assert!(inbox.try_claim(&mut tx, id(&unique_name())).await.unwrap().is_new());
+        let (session, has_sent) = handle(&mut tx).await;
+        assert!(has_sent);
+        Some((store.commit_and_chain(tx, IDLE_LIMIT).await.unwrap()?, session))
+    };
+    let (mut tx, session) = Wait::seconds(180).find(chain).await;
+    assert_eq!(handle(&mut tx).await, (session.clone(), false));
+    assert_eq!(handle(&mut tx).await, (session, true));
 }
