@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use inbox_consumer::{Consumer, ConsumerCounts, MemoryBroker, Routes, Status};
-use inbox_core::{BoxError, Error, ErrorKind, Message};
+use inbox_core::{BoxError, Error, ErrorKind, Message, MessageId};
 use inbox_test_support::{Logs, warnings};
 use parking_lot::Mutex;
 use tokio::time::{advance, sleep};
@@ -169,7 +169,9 @@ async fn commits_without_effects_cost_no_attempt_on_a_full_disk() {
     let consumer = application.consumer().attempts(1);
     let status = consumer.status();
     let setup = application.setup.clone();
-    setup.broker.publish("views", "duplicate", "duplicate");
+    let id = MessageId::new("duplicate").unwrap();
+    let outcome = setup.inbox.process(id, async |_| Ok::<_, BoxError>(())).await;
+    assert!(outcome.unwrap().may_acknowledge());
     let traffic = async move {
         for number in 0..30 {
             setup.publish(["duplicate"]);
@@ -183,7 +185,7 @@ async fn commits_without_effects_cost_no_attempt_on_a_full_disk() {
     let routes = application.routes(Steps::None).ignore("views").ignore_unknown();
     let routes = routes.on_step("mails", async |(): ()| Ok::<(), BoxError>(()));
     let counts = consumer.until(traffic).run_parallel(routes).await.unwrap();
-    assert_eq!((counts.processed, counts.duplicates, counts.failed), (91, 30, 0));
+    assert_eq!((counts.processed, counts.duplicates, counts.failed), (90, 30, 0));
 }
 
 #[tokio::test(start_paused = true)]
