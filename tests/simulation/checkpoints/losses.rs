@@ -284,7 +284,8 @@ async fn short_job_purges_but_spares_a_record_whose_ack_was_lost_before_a_long_p
         let mut world = World::new(Kind::Shared);
         world.checkpointing = checkpointing;
         world.bill(30).await;
-        sleep(2 * RETENTION).await;
+        // A background purge keeps records for a minute longer than the retention period.
+        sleep(2 * RETENTION + 60 * SECOND).await;
         world.lose_acks_and_crash(1, SECOND).await;
         sleep(100 * RETENTION).await;
 

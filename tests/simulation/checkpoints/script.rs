@@ -285,7 +285,8 @@ impl World {
         // Unlike the simulation's own function, this one gives messages to a third shard too.
         let shard = move |message: &Message| (usize::from(message.id.as_bytes()[0]) + shift) % shards;
         let running = program.run(stop.clone(), move |consumer| {
-            consumer.sharded(inboxes, shard).batch(4).concurrency(2)
+            // The consumers stand for separate processes, which cannot reject each other's sources.
+            consumer.share_group().sharded(inboxes, shard).batch(4).concurrency(2)
         });
         Box::pin(async move {
             let _connection = connection;
