@@ -227,7 +227,7 @@ async fn chained_transaction_resets_without_reading_the_session_again() {
     // On a busy machine, a chain can be too old at any commit.
     let chain = async || {
         let (mut tx, _) = store.begin_limited(IDLE_LIMIT, None).await.unwrap();
-        assert!(inbox.try_claim(&mut tx, id(&unique_name())).await.unwrap().is_new());
+        assert!(inbox.try_claim(&mut tx, id(unique_name())).await.unwrap().is_new());
         let (session, has_sent) = handle(&mut tx).await;
         assert!(has_sent);
         Some((store.commit_and_chain(tx, IDLE_LIMIT).await.unwrap()?, session))
