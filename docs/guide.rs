@@ -25,11 +25,10 @@ pub struct Readme;
 pages! {
     Claim: "claim.md",
     Service: "service.md",
-    Retries: "retries.md",
     Order: "order.md",
     Outbox: "outbox.md",
     Testing: "testing.md",
-    Retention: "retention.md",
+    Jobs: "jobs.md",
     Monitoring: "monitoring.md",
     Deploying: "deploying.md",
     Upgrading: "upgrading.md",
@@ -37,27 +36,19 @@ pages! {
     Processing: "processing.md",
     Consumer: "consumer.md",
     Throughput: "throughput.md",
-    SlowWork: "slow-work.md",
     HandlingFailures: "handling-failures.md",
     Producers: "producers.md",
-    OrderedIds: "ordered-ids.md",
     Payloads: "payloads.md",
     Cloudevents: "cloudevents.md",
-    Pending: "pending.md",
-    OutboxTransactions: "outbox-transactions.md",
     Enqueue: "enqueue.md",
     Timers: "timers.md",
     Schedules: "schedules.md",
     RateLimits: "rate-limits.md",
-    Tenants: "tenants.md",
     Http: "http.md",
     Webhooks: "webhooks.md",
     Migrating: "migrating.md",
     Stores: "stores.md",
     StoresPostgresDrivers: "stores/postgres-drivers.md",
-    StoresPostgresTenants: "stores/postgres-tenants.md",
-    StoresMongodbTransactions: "stores/mongodb-transactions.md",
-    StoresMongodbSharding: "stores/mongodb-sharding.md",
     BrokersKafka: "brokers/kafka.md",
     BrokersRabbitmq: "brokers/rabbitmq.md",
     BrokersSqs: "brokers/sqs.md",
@@ -127,13 +118,16 @@ mod tests {
     #[test]
     fn figures_of_the_readme_are_those_of_the_performance_page() {
         let readme = read("../../README.md");
-        let repeated = figures(section(&readme, "Cost"));
         let performance = read("performance.md");
-        let measured = figures(section(&performance, "From a broker to PostgreSQL"));
+        let peers = "Comparison with other libraries";
+        for (summary, source) in [("Cost", "From a broker to PostgreSQL"), (peers, peers)] {
+            let repeated = figures(section(&readme, summary));
+            let measured = figures(section(&performance, source));
 
-        assert!(repeated.len() >= 3, "{repeated:?}");
-        let outdated: Vec<_> = repeated.difference(&measured).collect();
-        assert!(outdated.is_empty(), "only the README has {outdated:?}");
+            assert!(repeated.len() >= 3, "{repeated:?}");
+            let outdated: Vec<_> = repeated.difference(&measured).collect();
+            assert!(outdated.is_empty(), "only the README has {outdated:?}");
+        }
     }
 
     #[test]
@@ -198,6 +192,20 @@ mod tests {
             }
         }
         assert!(broken.is_empty(), "{broken:#?}");
+    }
+
+    /// Both files are formatted by rustfmt. Blank lines, comments and imports do not count.
+    #[test]
+    fn typed_job_takes_no_more_lines_than_in_river() {
+        let is_code = |line: &&str| !line.is_empty() && !line.starts_with("//") && !line.starts_with("use ");
+        let count = |path: &str| {
+            read(&format!("../../{path}/typed_job.rs"))
+                .lines()
+                .filter(is_code)
+                .count()
+        };
+        let (ours, rivers) = (count("examples"), count("benches/peers/river-rust"));
+        assert!(ours <= rivers, "we need {ours} lines, and River needs {rivers}");
     }
 
     /// The built guide cannot link to the rest of the repository, so it names such files by their path.

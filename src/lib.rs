@@ -35,7 +35,7 @@
 //! | skip duplicates in your own consumer loop | [`Inbox::process`], with a [`MessageId`] |
 //! | consume from a broker, with retries and dead letters | [`Consumer`], with [`Routes`] or a [`Handler`] |
 //! | send a message when a transaction commits | [`Outbox`] and [`Relay`] |
-//! | run work later or on a schedule | [`Inbox::enqueue`], [`Timer`] and [`Schedule`] |
+//! | run work later or on a schedule | [`TypedMessage`], [`Inbox::enqueue`], [`Timer`] and [`Schedule`] |
 //! | test your handlers | [`TestKit`] |
 //! | write a tool for operators | [`inbox_core::operators`] |
 //! | support another database or broker | [`inbox_core::store`] or [`inbox_consumer::broker`] |
@@ -101,7 +101,7 @@ pub use inbox_consumer::{Probes, Service};
 #[doc(inline)]
 pub use inbox_core::{
     BatchOptions, BoxError, Claim, Delivery, Error, ErrorKind, Headers, Health, Inbox, InboxStore, MemoryInbox,
-    Message, MessageId, NewMessage, Outcome, Priority, Result, RetryPolicy, Timer, WaitPolicy,
+    Message, MessageId, NewMessage, Outcome, Priority, Result, RetryPolicy, Timer, TypedMessage,
 };
 
 /// Makes HTTP requests idempotent, with a layer for axum and other tower services.

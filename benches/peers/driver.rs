@@ -9,7 +9,7 @@ use inbox::{EnqueueIn, Enqueued, NewMessage};
 use crate::measure::now;
 use crate::{Billing, Order, Result};
 
-const MANY: &str = "INSERT INTO effects (n) SELECT unnest($1::bigint[])";
+pub(crate) const MANY: &str = "INSERT INTO effects (n) SELECT unnest($1::bigint[])";
 
 /// As many as `PostgresInbox::connect` opens.
 const CONNECTIONS: usize = 20;

@@ -2,9 +2,9 @@
 
 use std::io::stdin;
 
+use inbox::Consumer;
 use inbox::kafka::Kafka;
 use inbox::kafka::rdkafka::ClientConfig;
-use inbox::{Consumer, Message};
 use tokio::spawn;
 
 use crate::consume::timed;
@@ -31,7 +31,8 @@ pub(crate) async fn in_batches<P: Driver>(kafka: Kafka, inbox: Billing<P>, total
         .concurrency(3)
         .prefetch(4 * size);
     let (consumer, rate) = timed(consumer, total);
-    let run = consumer.run_batches(async |tx, batch| P::many(tx, batch.iter().map(|m| from_digits(m)).collect()).await);
+    let run = consumer
+        .run_batches(async |tx, batch| P::many(tx, batch.iter().map(|m| from_digits(&m.payload)).collect()).await);
     spawn(run).await??;
     report(EFFECTS, total, rate.await?).await
 }
@@ -42,10 +43,10 @@ pub(crate) async fn in_order<P: Driver>(kafka: Kafka, inbox: Billing<P>, total: 
         .concurrency(16)
         .prefetch(200);
     let (consumer, rate) = timed(consumer, total);
-    spawn(consumer.run(async |tx, message| P::one(tx, SLOW, from_digits(message)).await)).await??;
+    spawn(consumer.run(async |tx, message| P::one(tx, SLOW, from_digits(&message.payload)).await)).await??;
     report(EFFECTS, total, rate.await?).await
 }
 
-fn from_digits(message: &Message) -> i64 {
-    std::str::from_utf8(&message.payload[..10]).unwrap().parse().unwrap()
+pub(crate) fn from_digits(payload: &[u8]) -> i64 {
+    std::str::from_utf8(&payload[..10]).unwrap().parse().unwrap()
 }

@@ -50,7 +50,11 @@ def cases(stack: ExitStack, ours: str) -> list[Comparison]:
         return Contender(name, measure, lambda: max(peaks), cpu_times=cpu_times)
 
     drivers: dict[str, Command] = {f"ours, {driver}": [ours, driver] for driver in ("sqlx", "tokio-postgres")}
-    batch_peers = {"Spring Kafka": java("spring", "Spring"), "kafka-clients": java("spring", "Plain")}
+    batch_peers: dict[str, Command] = {
+        "Spring Kafka": java("spring", "Spring"),
+        "kafka-clients": java("spring", "Plain"),
+        "by hand": [ours, "by-hand"],
+    }
     keys_peers = {"parallel-consumer": java("parallel", "Parallel")}
     return [
         Comparison(title, *([contender(name, topic, side[name]) for name in side] for side in (drivers, peers)))

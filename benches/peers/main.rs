@@ -2,7 +2,8 @@
 //!
 //! The first argument is the driver: `sqlx` with the pool of `PostgresInbox::connect`,
 //! `sqlx-unchained` without chained transactions, `sqlx-default` with sqlx's default pool, `tokio-postgres`, or
-//! `tokio-postgres-chained`. The database is in `DATABASE_URL`.
+//! `tokio-postgres-chained`. `by-hand` and `by-hand-pipelined` are the [handwritten programs](by_hand).
+//! The database is in `DATABASE_URL`.
 //!
 //! Consumers and producers run in spawned tasks, as in a `Service` or a web server. The future of `#[tokio::main]` has
 //! its own thread, which the runtime would have to wake for every response from the database.
@@ -12,6 +13,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
 
+mod by_hand;
 mod chain;
 mod consume;
 mod driver;
@@ -30,6 +32,7 @@ use inbox::{BoxError, Inbox};
 use inbox_benches::latency;
 use tokio::spawn;
 
+use self::by_hand::jobs::Settle;
 use self::driver::Driver;
 
 type Result<T = ()> = std::result::Result<T, BoxError>;
@@ -58,6 +61,20 @@ async fn main() -> Result {
         [variant @ ("tokio-postgres" | "tokio-postgres-chained"), command @ ..] if !is_cargo => {
             let pool = deadpool_postgres::Pool::open(&url()?).await?;
             run(pool, *variant != "tokio-postgres", command).await
+        }
+        ["by-hand", "single", total] if !is_cargo => by_hand::jobs::singly(total.parse()?, Settle::Separately).await,
+        ["by-hand-pipelined", "single", total] if !is_cargo => {
+            by_hand::jobs::singly(total.parse()?, Settle::Pipelined).await
+        }
+        ["by-hand", "batch", total, size] if !is_cargo => {
+            by_hand::jobs::in_batches(total.parse()?, size.parse()?).await
+        }
+        #[cfg(feature = "kafka")]
+        ["by-hand", "kafka-batch", address, topic, total, size] if !is_cargo => {
+            Inbox::new(PostgresInbox::connect(&url()?).await?, "billing")?
+                .setup()
+                .await?;
+            by_hand::kafka::for_each_group(address, topic, total.parse()?, size.parse()?).await
         }
         ["fleet", variant, command @ ..] if !is_cargo => fleet::run(variant, command).await,
         ["chain", store, chains] if !is_cargo => chain::run(store, chains.parse()?).await,

@@ -22,9 +22,13 @@ pub(crate) fn rate(messages: u32, start: Instant) -> f64 {
 
 /// Waits for `total` commits of a consumer, and returns their rate after the first tenth.
 pub(crate) async fn commits(counts: LiveCounts, total: u32) -> f64 {
+    timed_count(|| counts.get().processed, total).await
+}
+
+pub(crate) async fn timed_count(count: impl Fn() -> u64, total: u32) -> f64 {
     let mut warm = None;
     loop {
-        let processed = u32::try_from(counts.get().processed).unwrap();
+        let processed = u32::try_from(count()).unwrap();
         if processed >= total / 10 {
             let (first, start) = *warm.get_or_insert((processed, Instant::now()));
             if processed >= total {

@@ -122,6 +122,8 @@ def work_singly(queue: Queue, ours: str, count: int) -> Comparison:
         "pg-boss": queue.work(pg_boss(), pg_boss(), *single),
         "Awa, defaults": queue.work([AWA, "default:record"], awa_filler, *single),
         "Awa, 256 workers": queue.work([AWA, "256:record"], awa_filler, *single),
+        "by hand": queue.work([ours, "by-hand"], [ours, "sqlx"], *single),
+        "by hand, pipelined": queue.work([ours, "by-hand-pipelined"], [ours, "sqlx"], *single),
     }
     programs = drivers(ours) | {
         "sqlx, unchained": [ours, "sqlx-unchained"],
@@ -207,7 +209,10 @@ def cases(stack: ExitStack, ours: str) -> list[Comparison]:
         Comparison(
             f"work, {BATCH} per transaction, 3 at once",
             contenders({name: queue.work(program, sqlx, *batch) for name, program in drivers(ours).items()}),
-            [Contender("pg-boss", queue.work(boss, boss, *batch))],
+            [
+                Contender("pg-boss", queue.work(boss, boss, *batch)),
+                Contender("by hand", queue.work([ours, "by-hand"], sqlx, *batch)),
+            ],
         ),
         idle(ours, "the handler", queue.until_handler),
     ]

@@ -1,14 +1,17 @@
-//! Tests that each warning, error and alert leads to a page that says what to do.
+//! Generates the lists in `warnings.md`, and tests that each warning, error and alert says what to do.
 //!
-//! The guide's other tests make sure that the links work.
+//! After changing a log event or a runbook, run `UPDATE_EXPECT=1 cargo test -p guide --test warnings`.
 
 #![cfg(test)]
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
+use std::fmt::Write;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
+use expect_test::expect_file;
 use inbox_test_support::log_codes::{CodeSearch, listed};
+use inbox_test_support::markdown::{anchors, targets};
 use inbox_test_support::source::{PLACEHOLDER, files, library_files, literal};
 
 fn repository() -> &'static Path {
@@ -19,8 +22,27 @@ fn page(name: &str) -> String {
     fs::read_to_string(repository().join("docs/src").join(name)).unwrap()
 }
 
-fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path())
+/// Returns the path of each runbook, in the order of the table of contents.
+fn runbooks() -> Vec<String> {
+    let mut pages = targets(&page("SUMMARY.md"));
+    pages.retain(|name| name.starts_with("runbooks/"));
+    pages
+}
+
+/// Returns the link to each section of a page that has numbered steps, with the symptom: the text before the steps.
+fn procedures(name: &str) -> Vec<(String, String)> {
+    let procedure = |section: &str| {
+        let (symptom, _) = section.split_once("\n1. ")?;
+        let anchor = anchors(&format!("#{symptom}")).pop_first()?;
+        Some((format!("{name}#{anchor}"), symptom.to_owned()))
+    };
+    page(name).split("\n#").filter_map(procedure).collect()
+}
+
+/// Returns whether a link leads to numbered steps. Without an anchor, they can be anywhere on the page.
+fn has_steps(link: &str) -> bool {
+    let name = link.split('#').next().unwrap();
+    procedures(name).iter().any(|(own, _)| link == name || link == own)
 }
 
 /// A macro call that logs a warning or an error.
@@ -106,10 +128,6 @@ fn library_events() -> Vec<(String, Event)> {
     found
 }
 
-fn listed_codes() -> BTreeSet<&'static str> {
-    listed().iter().map(|(code, _)| code.as_str()).collect()
-}
-
 #[test]
 fn events_are_read_from_the_source() {
     let code = r#"
@@ -165,33 +183,56 @@ fn guide_pages_named_in_the_source_exist() {
     assert!(count > 20, "only {count} paths were found");
 }
 
+/// Returns whether a text names the code in backticks, either in full or by a prefix such as `possible_loss_*`.
+fn names(text: &str, code: &str) -> bool {
+    let has_prefix = |span: &str| span.strip_suffix('*').is_some_and(|prefix| code.starts_with(prefix));
+    let mut spans = text.split('`').skip(1).step_by(2);
+    spans.any(|span| span == code || has_prefix(span))
+}
+
+/// A code links to the first runbook section whose symptom names it. Codes with the same message share a line.
 #[test]
-fn page_lists_exactly_the_logged_codes_with_their_levels() {
-    let mut logged = BTreeSet::new();
-    for (_, Event { level, codes, .. }) in library_events() {
-        logged.extend(codes.into_iter().map(|code| (code, level)));
+fn page_lists_the_logged_codes() {
+    let procedures: Vec<_> = runbooks().iter().flat_map(|name| procedures(name)).collect();
+    let is_allowed = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == '_';
+    let mut by_code = BTreeMap::new();
+    for (path, event) in library_events() {
+        assert_ne!(event.level, "?", "give each code in {path} a constant level");
+        for code in &event.codes {
+            assert!(code.chars().all(is_allowed), "{code} is not in snake case");
+            let logged = (event.level, event.message.clone());
+            let first = by_code.entry(code.clone()).or_insert_with(|| logged.clone());
+            assert_eq!(*first, logged, "give {code} one level and one message");
+        }
     }
-    let rows = listed().iter().map(|(code, level)| (code.clone(), level.as_str()));
-    let rows: BTreeSet<_> = rows.collect();
-    let missing: Vec<_> = logged.difference(&rows).collect();
-    assert!(
-        missing.is_empty(),
-        "add these to docs/src/warnings.md, and give each code one constant level: {missing:?}"
-    );
-    let unused: Vec<_> = rows.difference(&logged).collect();
-    assert!(unused.is_empty(), "nothing logs these: {unused:?}");
-    assert_eq!(listed_codes().len(), listed().len(), "a code is listed twice");
+    let current = page("warnings.md");
+    let mut generated = current.split_once("\n## ").unwrap().0.to_owned();
+    for (level, heading) in [("ERROR", "Errors"), ("WARN", "Warnings")] {
+        let mut lines: Vec<(Vec<String>, &str)> = Vec::new();
+        for (code, (_, message)) in by_code.iter().filter(|(_, (own, _))| *own == level) {
+            let runbook = procedures.iter().find(|(_, symptom)| names(symptom, code));
+            let entry = runbook.map_or_else(|| format!("`{code}`"), |(link, _)| format!("[`{code}`]({link})"));
+            match lines.iter_mut().find(|(_, own)| own == message) {
+                Some((entries, _)) => entries.push(entry),
+                None => lines.push((vec![entry], message)),
+            }
+        }
+        write!(generated, "\n## {heading}\n\n").unwrap();
+        for (entries, message) in lines {
+            writeln!(generated, "- {}: {message}", entries.join(", ")).unwrap();
+        }
+    }
+    expect_file![repository().join("docs/src/warnings.md")].assert_eq(&generated);
 }
 
 #[test]
-fn codes_are_in_snake_case_and_have_a_runbook() {
-    let is_allowed = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == '_';
-    for code in listed_codes() {
-        assert!(code.chars().all(is_allowed), "{code} is not in snake case");
+fn tests_read_each_code_and_its_level_from_the_page() {
+    let mut logged = BTreeMap::new();
+    for (_, event) in library_events() {
+        logged.extend(event.codes.into_iter().map(|code| (code, event.level)));
     }
-    for row in page("warnings.md").lines().filter(|line| line.starts_with("| `")) {
-        assert!(row.rsplit(" | ").next().unwrap().contains("]("), "{row} has no link");
-    }
+    let read = listed().iter().map(|(code, level)| (code.clone(), level.as_str()));
+    assert_eq!(read.collect::<BTreeMap<_, _>>(), logged);
 }
 
 #[test]
@@ -230,24 +271,28 @@ fn each_alert_has_a_runbook() {
         let alert = rule.lines().next().unwrap();
         let runbook = rule.lines().find_map(|line| line.trim().strip_prefix("runbook: "));
         let runbook = runbook.unwrap_or_else(|| panic!("{alert} lacks the annotation `runbook`"));
-        assert!(page(runbook).contains("\n## Steps\n"), "{runbook} has no steps");
+        assert!(has_steps(runbook), "{runbook} has no steps");
         let link = format!("[`{alert}`]({runbook})");
         assert!(monitoring.contains(&link), "monitoring.md lacks the link {link}");
     }
 }
 
 #[test]
-fn runbooks_have_the_same_shape_and_are_in_the_index() {
+fn runbooks_have_steps_and_are_in_the_index() {
     let index = page("on-call.md");
-    for path in entries(&repository().join("docs/src/runbooks")) {
-        let name = format!("runbooks/{}", path.file_name().unwrap().to_string_lossy());
-        let text = page(&name);
-        let headings: Vec<_> = text.lines().filter_map(|line| line.strip_prefix("## ")).collect();
-        assert_eq!(headings, ["Symptom", "Diagnosis", "Steps", "Verification"], "in {name}");
-        assert!(
-            text.contains("\n## Steps\n\n1. "),
-            "the steps of {name} have no numbers"
-        );
+    for name in runbooks() {
+        assert!(has_steps(&name), "{name} has no numbered steps");
         assert!(index.contains(&format!("]({name})")), "on-call.md lacks {name}");
+    }
+}
+
+#[test]
+fn former_runbooks_redirect_to_steps() {
+    let book = page("../book.toml");
+    let redirects: Vec<_> = book.lines().filter(|line| line.starts_with("\"/runbooks/")).collect();
+    assert!(!redirects.is_empty());
+    for redirect in redirects {
+        let target = redirect.split('"').nth(3).unwrap().replace(".html", ".md");
+        assert!(has_steps(&format!("runbooks/{target}")), "{redirect} leads to no steps");
     }
 }

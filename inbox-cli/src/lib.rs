@@ -167,6 +167,7 @@ async fn run_on<S: Store>(store: S, options: &Options, suggest: &Suggester) -> R
         Command::List(options) => pending::list(session, options).await,
         Command::Retry(options) => pending::retry(session, options).await,
         Command::Discard(options) => pending::discard(session, options).await,
+        Command::Cancel(options) => pending::cancel(session, options).await,
         Command::Timers(options) => timers::run(session, options).await,
         Command::Holds { command } => holds::run(session, command.as_ref()).await,
         Command::Pause => pause::pause(session).await,

@@ -136,8 +136,7 @@ pub use timing::{Measurement, Timing, Work};
 
 /// Generates one `#[test]` per [`Law`]. Each test runs on the fixture that the given expression returns.
 ///
-/// A required test also fails if its rule is [not verified](crate#the-verdict) because the fixture lacks a method. A
-/// `strict:` before the expression has no effect.
+/// A required test also fails if its rule is [not verified](crate#the-verdict) because the fixture lacks a method.
 ///
 /// The expression runs once per test, and may contain `.await`. To test several configurations of a store, use one
 /// module for each:
@@ -181,9 +180,6 @@ pub use timing::{Measurement, Timing, Work};
 /// runs all laws again, so it is ignored by default. Run it with `cargo test conformance_report -- --ignored`.
 #[macro_export]
 macro_rules! laws {
-    (strict: $fixture:expr $(,)?) => {
-        $crate::laws!($fixture);
-    };
     ($fixture:expr $(,)?) => {
         $crate::__each_law! { __law_tests! { ($fixture) } }
     };

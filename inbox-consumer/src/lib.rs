@@ -59,7 +59,7 @@ pub use engine::options::Checkpointing;
 pub use engine::status::{LiveStatus, Status};
 #[cfg(feature = "json")]
 pub use handler::routes::Json;
-pub use handler::routes::{Failed, Next, Payload, Route, RouteFn, Routes, StepFn, WrapperFn};
+pub use handler::routes::{Failed, Next, Payload, Route, RouteFn, RouteFor, Routes, StepFn, WrapperFn};
 pub use handler::{BatchHandler, Handler, HandlerFn, handler_fn};
 pub use outbox::{Outbox, Relay};
 #[cfg(feature = "service")]

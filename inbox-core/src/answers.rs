@@ -6,7 +6,7 @@ use crate::error::{BoxError, Error, ErrorKind, Result};
 use crate::inbox::Inbox;
 use crate::message::{Delivery, MessageId};
 use crate::outcome::Outcome;
-use crate::pending::running_handler::resolution_of;
+use crate::running_handler::resolution_of;
 use crate::store::Transactions;
 use crate::store::types::{PendingState, Resolution};
 

@@ -48,6 +48,7 @@
 //! | effects outside the database | [`Inbox::process_leased`], [`Lease`] |
 //! | retries and dead letters | [`PendingMessage`], [`PendingState`], [`Message`], [`Headers`] |
 //! | background and delayed work | [`Inbox::enqueue`], [`NewMessage`], [`Inbox::set_timer`], [`Inbox::request_run`], [`Timer`] |
+//! | jobs and events as Rust types | [`TypedMessage`], [`HasResult`] |
 //! | operator tools | [`operators`], [`Inbox::repair`], [`Inbox::pause`], [`Inbox::checkpoints`], [`input`] |
 //! | unit tests | [`MemoryInbox`] |
 //! | implementing a store | [`store`] |
@@ -66,6 +67,7 @@ pub mod reading;
 
 // What `Inbox` is built on.
 mod follow_ups;
+mod running_handler;
 pub mod store;
 mod telemetry;
 
@@ -80,6 +82,7 @@ mod answers;
 mod pending;
 mod status;
 mod timers;
+mod typed;
 
 // Optional features for operators.
 mod checkpoints;
@@ -97,7 +100,9 @@ pub use claim::{Claim, InFlight, Processed, WaitPolicy};
 pub use error::{BoxError, Delay, EarlyEnd, Error, ErrorKind, Result};
 pub use inbox::{BatchOptions, BatchResult, FailedAt, Inbox, RetryPolicy, boxed};
 pub use memory::{MemoryInbox, MemoryTx};
-pub use message::{ConsumerGroup, Delivery, Fingerprint, Headers, Key, Lease, Message, MessageId, check_name};
+pub use message::{
+    ConsumerGroup, Delivery, Fingerprint, Headers, Key, Lease, Message, MessageId, RunningStep, check_name,
+};
 #[doc(no_inline)]
 pub use operators::{
     BlockedKey, Checkpoint, ErrorCount, ErrorGroups, GroupStats, PendingFilter, RetryOutcome, Revision, Scan,
@@ -117,6 +122,7 @@ pub use store::{
 };
 pub use telemetry::{Counts, propagate_traces};
 pub use timers::{Cancellation, Timer};
+pub use typed::{HasResult, TypedMessage};
 /// Re-exported because [`MessageId`] uses `uuid::Uuid` in its public API.
 #[doc(no_inline)]
 pub use uuid;

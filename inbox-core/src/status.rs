@@ -103,6 +103,12 @@ impl MessageStatus {
         }
     }
 
+    /// Returns the [progress](PendingMessage::progress) of a running message, if its step has
+    /// [reported](crate::RunningStep::report_progress) any.
+    pub fn progress(&self) -> Option<String> {
+        self.pending()?.progress()
+    }
+
     /// Returns when the next attempt of a scheduled, waiting or retrying message is due, by the store's clock.
     pub fn due_at(&self) -> Option<SystemTime> {
         match self {

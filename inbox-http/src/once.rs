@@ -9,7 +9,9 @@ use axum::response::Response;
 use inbox_core::for_consumers::meter;
 use inbox_core::store::internal::require_durability;
 use inbox_core::uuid::Uuid;
-use inbox_core::{BoxError, Delivery, EarlyEnd, Error, ErrorKind, InFlight, Lease, Outcome, RetryPolicy, Transactions};
+use inbox_core::{
+    BoxError, ConsumerGroup, Delivery, EarlyEnd, Error, ErrorKind, InFlight, Lease, Outcome, RetryPolicy, Transactions,
+};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
@@ -224,7 +226,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
         match reply {
             Ok(reply) if reply.answer.is_some() => {
                 meter::message(self.inbox.group(), outcome.as_ref());
-                self.log_if_not_stored(outcome, identity);
+                log_if_not_stored(self.inbox.group(), outcome, identity);
                 Ok(reply.response)
             }
             // If we failed to release the reservation, it expires.
@@ -271,38 +273,13 @@ impl<S: Transactions> IdempotencyLayer<S> {
         let outcome = self.inbox.process_leased_uncounted(delivery, lease, work, store).await;
         let outcome = self.resolve_outcome(outcome, identity).await;
         if let Some(response) = response {
-            self.log_if_not_stored(outcome, identity);
+            log_if_not_stored(self.inbox.group(), outcome, identity);
             return Ok(response);
         }
         match outcome {
             Ok(Outcome::InFlight(in_flight)) => Err(EarlyExit::InFlight(in_flight)),
             Ok(_) => self.stored_response(identity).await,
             Err(error) => Box::pin(self.after_rollback(error, identity, delivery)).await,
-        }
-    }
-
-    /// Logs a failure to store the response of a handler whose effects cannot be undone.
-    ///
-    /// The client gets that response anyway. An error would make the client retry, which would run the handler again.
-    fn log_if_not_stored(&self, outcome: Result<Outcome<()>, Error>, identity: &Identity) {
-        let (group, message_id) = (self.inbox.group(), identity.id());
-        match outcome {
-            Err(error) => tracing::error!(
-                code = "http_response_not_stored",
-                %group, %message_id, error = error.details(),
-                help = "The client got its response. Fix the cause in `error`, and check for duplicate calls to \
-                        other services.",
-                "the handler ran, but its response could not be stored; a client retry could run the handler again"
-            ),
-            Ok(Outcome::InFlight(_)) => tracing::error!(
-                code = "http_lease_lost",
-                %group, %message_id,
-                help = "The client got its response. Look for a frozen process or a database outage, and check for \
-                        duplicate calls to other services.",
-                "the request's exclusive claim on its idempotency key expired, so its response was not stored; the \
-                 handler could run again"
-            ),
-            Ok(Outcome::Processed(()) | Outcome::Duplicate(_)) => {}
         }
     }
 
@@ -372,5 +349,30 @@ impl<S: Transactions> IdempotencyLayer<S> {
     ) -> Result<Outcome<()>, Error> {
         let store = async |tx: &mut S::Tx| Ok::<_, BoxError>(self.inbox.write_answer(tx, identity.id(), answer).await?);
         self.inbox.process_uncounted(delivery, store).await
+    }
+}
+
+/// Logs a failure to store the response of a handler whose effects cannot be undone.
+///
+/// The client gets that response anyway. An error would make the client retry, which would run the handler again.
+fn log_if_not_stored(group: &ConsumerGroup, outcome: Result<Outcome<()>, Error>, identity: &Identity) {
+    let message_id = identity.id();
+    match outcome {
+        Err(error) => tracing::error!(
+            code = "http_response_not_stored",
+            %group, %message_id, error = error.details(),
+            help = "The client got its response. Fix the cause in `error`, and check for duplicate calls to \
+                    other services.",
+            "the handler ran, but its response could not be stored; a client retry could run the handler again"
+        ),
+        Ok(Outcome::InFlight(_)) => tracing::error!(
+            code = "http_lease_lost",
+            %group, %message_id,
+            help = "The client got its response. Look for a frozen process or a database outage, and check for \
+                    duplicate calls to other services.",
+            "the request's exclusive claim on its idempotency key expired, so its response was not stored; the \
+             handler could run again"
+        ),
+        Ok(Outcome::Processed(()) | Outcome::Duplicate(_)) => {}
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::response::Response;
 use futures_util::FutureExt;
 use inbox_core::uuid::Uuid;
-use inbox_core::{Delivery, ErrorKind, InFlight, Outcome, Result, Transactions, for_consumers};
+use inbox_core::{ConsumerGroup, Delivery, Error, ErrorKind, InFlight, Outcome, Result, Transactions, for_consumers};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
@@ -97,7 +97,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
             })
         };
         let reply = self.keep_reserved(identity, owner, async { Some(Ok(())) }, probe).await;
-        if let Some(reply) = reply.unwrap_or_else(|| Some(Ok(self.canceled(identity)))) {
+        if let Some(reply) = reply.unwrap_or_else(|| Some(Ok(canceled(self.inbox.group(), identity)))) {
             let (reply, outcome) = self.end_reservation(identity, owner, reply).await;
             return self.after_reservation(reply, outcome, identity, delivery).await;
         }
@@ -154,7 +154,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
             Some(self.commit_answer(tx?, identity, &reservation).await)
         };
         let reply = self.keep_reserved(identity, owner, reserve, call.finish()).await;
-        let reply = reply.unwrap_or_else(|| Ok(self.canceled(identity)));
+        let reply = reply.unwrap_or_else(|| Ok(canceled(self.inbox.group(), identity)));
         self.end_reservation(identity, owner, reply).await
     }
 
@@ -178,13 +178,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
             let reservation = |delivery| Reservation::new(owner, delivery, LIFETIME).encode(identity.content);
             let Some(mut reserved) = reserve.await else { return };
             loop {
-                let delay = match &reserved {
-                    Ok(()) => LIFETIME / 3,
-                    Err(error) => {
-                        tracing::debug!(%error, "cannot reserve the request's key; trying again");
-                        Duration::from_secs(1)
-                    }
-                };
+                let delay = reserved.as_ref().map_or_else(delay_after_failure, |()| LIFETIME / 3);
                 if timeout(delay, finished.notified()).await.is_ok() {
                     return;
                 }
@@ -206,19 +200,6 @@ impl<S: Transactions> IdempotencyLayer<S> {
             |delivery| response.unwrap_or_else(|| Reservation::released(owner, delivery).encode(identity.content));
         let outcome = self.replace_answer(identity, owner, answer).await;
         (reply, outcome)
-    }
-
-    /// Logs that a handler was canceled, and returns the reply for its client.
-    fn canceled(&self, identity: &Identity) -> Reply {
-        tracing::error!(
-            code = "http_handler_canceled",
-            group = %self.inbox.group(), message_id = %identity.id(),
-            help = "Check whether the handler's calls to other services took effect, and give those calls a timeout. \
-                    If the handler needs this long, use `IdempotencyLayer::leased`.",
-            "canceled a handler without `Tx` that ran far past the timeout; responding with status 503, and a retry \
-             can repeat its effects"
-        );
-        Reply::unstored(problem::unavailable())
     }
 
     async fn commit_answer(&self, mut tx: S::Tx, identity: &Identity, answer: &[u8]) -> Result<()> {
@@ -265,4 +246,22 @@ impl<S: Transactions> IdempotencyLayer<S> {
         }
         Ok(outcome)
     }
+}
+
+/// Logs that a handler was canceled, and returns the reply for its client.
+fn canceled(group: &ConsumerGroup, identity: &Identity) -> Reply {
+    tracing::error!(
+        code = "http_handler_canceled",
+        %group, message_id = %identity.id(),
+        help = "Check whether the handler's calls to other services took effect, and give those calls a timeout. \
+                If the handler needs this long, use `IdempotencyLayer::leased`.",
+        "canceled a handler without `Tx` that ran far past the timeout; responding with status 503, and a retry \
+         can repeat its effects"
+    );
+    Reply::unstored(problem::unavailable())
+}
+
+fn delay_after_failure(error: &Error) -> Duration {
+    tracing::debug!(%error, "cannot reserve the request's key; trying again");
+    Duration::from_secs(1)
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use tokio::time::Instant;
+use inbox_core::store::internal::LogThrottle;
 
 use crate::options::has_failed;
 use crate::problem::MissingKey;
@@ -17,18 +17,12 @@ const INTERVAL: Duration = Duration::from_secs(60);
 
 /// Logs each cause once per [`INTERVAL`], so that a frequent one neither floods the log nor hides the others.
 #[derive(Default)]
-pub(crate) struct RejectionLog(Mutex<HashMap<Cause, LastLine>>);
+pub(crate) struct RejectionLog(Mutex<HashMap<Cause, LogThrottle>>);
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Cause {
     MissingId,
     Status(StatusCode),
-}
-
-struct LastLine {
-    at: Instant,
-    /// The number of rejections since then.
-    unlogged: u64,
 }
 
 impl RejectionLog {
@@ -66,13 +60,7 @@ impl RejectionLog {
     /// Counts a rejection. If it should be logged, returns how many were not logged since the previous line.
     fn count(&self, cause: Cause) -> Option<u64> {
         let mut lines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let at = Instant::now();
-        if let Some(last) = lines.get_mut(&cause).filter(|last| at < last.at + INTERVAL) {
-            last.unlogged += 1;
-            return None;
-        }
-        let last = lines.insert(cause, LastLine { at, unlogged: 0 });
-        Some(last.map_or(0, |last| last.unlogged))
+        lines.entry(cause).or_default().request(INTERVAL)
     }
 }
 

@@ -5,6 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use axum::body::HttpBody;
+use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::Response;
 use inbox_core::{BoxError, Inbox, Transactions};
@@ -104,21 +105,8 @@ impl<S: Transactions> IdempotencyLayer<S> {
                     response: Response::from_parts(parts, full_body),
                 });
             }
-            ReadOutcome::Partial { .. } => tracing::error!(
-                code = "http_response_too_large",
-                status = parts.status.as_u16(),
-                help = "Return a smaller response, or call `IdempotencyLayer::pass_large_bodies` to commit and send \
-                        large responses without storing them. Retries of those requests then get status 409.",
-                "a response is too large to be stored; responding with status 500 instead, and rolling back the \
-                 request's transaction"
-            ),
-            ReadOutcome::Failed { error, .. } => tracing::error!(
-                code = "http_response_body_failed",
-                status = parts.status.as_u16(), %error,
-                help = "Fix the cause in `error`.",
-                "could not read the handler's response body; responding with status 500 instead, and rolling back the \
-                 request's transaction"
-            ),
+            ReadOutcome::Partial { .. } => log_too_large(parts.status),
+            ReadOutcome::Failed { error, .. } => log_failed_body(parts.status, &error),
         }
         Ok(Reply::unstored(problem::internal()))
     }
@@ -161,4 +149,25 @@ impl<E> StdError for Undone<E> {
     fn source(&self) -> Option<&(dyn StdError + 'static)> {
         self.cause.as_ref().map(Cause::error)
     }
+}
+
+fn log_too_large(status: StatusCode) {
+    tracing::error!(
+        code = "http_response_too_large",
+        status = status.as_u16(),
+        help = "Return a smaller response, or call `IdempotencyLayer::pass_large_bodies` to commit and send \
+                large responses without storing them. Retries of those requests then get status 409.",
+        "a response is too large to be stored; responding with status 500 instead, and rolling back the \
+         request's transaction"
+    );
+}
+
+fn log_failed_body(status: StatusCode, error: &dyn fmt::Display) {
+    tracing::error!(
+        code = "http_response_body_failed",
+        status = status.as_u16(), %error,
+        help = "Fix the cause in `error`.",
+        "could not read the handler's response body; responding with status 500 instead, and rolling back the \
+         request's transaction"
+    );
 }

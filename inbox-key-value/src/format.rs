@@ -345,8 +345,7 @@ pub(crate) struct Row {
 
 #[derive(Serialize, Deserialize)]
 struct Json {
-    /// The previous format called this field `state`. A process of that version that is still running cannot read our
-    /// rows, so it cannot drop their notes or leave their index entries behind.
+    /// The previous format called this field `state`.
     #[serde(rename = "status", alias = "state")]
     state: String,
     attempts: u32,

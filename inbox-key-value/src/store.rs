@@ -176,6 +176,11 @@ impl<K: KeyValue> Transactions for KeyValueInbox<K> {
         self.database().classify(error)
     }
 
+    /// [`KeyValue::lock`] may detect a conflict only at the commit.
+    fn claims_lock(&self) -> bool {
+        false
+    }
+
     fn largest_batch(&self) -> Option<NonZeroUsize> {
         self.database().transaction_limit().map(TransactionLimit::messages)
     }

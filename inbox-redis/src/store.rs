@@ -352,7 +352,7 @@ impl Checkpoints for RedisInbox {
 #[async_trait]
 impl Upkeep for RedisInbox {
     /// Migrates schema version 1 keys and stores the current version. The first call incrementally scans all keys in
-    /// the database. Stop all processes of versions before 0.1.10 first.
+    /// the database. Stop all processes of version 0.1 first.
     ///
     /// Until this has run, each claim also looks for the message's record under its version 1 key. If the Redis user
     /// may not run `SCAN`, no such key is migrated and the extra lookups continue; [`check`](Self::check) reports this.

@@ -49,7 +49,7 @@ impl Names {
     }
 
     /// Returns the schema version. Versions 1 and 2 did not store a version number, so we infer them from which tables
-    /// exist. A database that has been migrated from version 3 keeps that number, so we also look at its columns.
+    /// exist. Release 0.2.0 left the number at 3 when it migrated a database, so we also look at the columns.
     pub(crate) fn version(&self, connection: &Connection) -> rusqlite::Result<Option<SchemaVersion>> {
         let stored: Option<u32> = if exists(connection, &self.versions)? {
             let newest = format!("SELECT max(version) FROM {}", self.versions);

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use inbox_core::{Error, ErrorKind, PendingFilter, PendingState, Result, input};
+use inbox_core::{Error, ErrorKind, PendingFilter, PendingState, Priority, Result, input};
 use maud::{Markup, html};
 use serde::Deserialize;
 
@@ -26,6 +26,8 @@ pub(crate) struct Filter {
     pub(crate) text: String,
     pub(crate) subject: String,
     pub(crate) key: String,
+    pub(crate) priority: String,
+    pub(crate) tenant: String,
     pub(crate) since: String,
     pub(crate) until: String,
 }
@@ -38,7 +40,7 @@ fn end_of_day(text: &str) -> Option<SystemTime> {
     Some(start + Duration::from_secs(24 * 60 * 60))
 }
 
-/// Removes the spaces that come with a copied subject or ordering key. Spaces inside double quotes belong to the value.
+/// Removes the spaces that come with a copied subject or key. Spaces inside double quotes belong to the value.
 fn trimmed(text: &str) -> &str {
     let text = text.trim();
     let quoted = text.strip_prefix('"').and_then(|text| text.strip_suffix('"'));
@@ -96,6 +98,8 @@ impl Filter {
             "text" => self.text = value,
             "subject" => self.subject = value,
             "key" => self.key = value,
+            "priority" => self.priority = value,
+            "tenant" => self.tenant = value,
             "since" => self.since = value,
             "until" => self.until = value,
             _ => {}
@@ -109,6 +113,8 @@ impl Filter {
             &mut self.text,
             &mut self.subject,
             &mut self.key,
+            &mut self.priority,
+            &mut self.tenant,
             &mut self.since,
             &mut self.until,
         ];
@@ -147,6 +153,17 @@ impl Filter {
             "none" => Some(true),
             _ => return Err(Error::new(ErrorKind::InvalidInput, "`consumer` must be `none`")),
         };
+        if !self.priority.is_empty() {
+            let known = Priority::ALL.into_iter().find(|known| known.as_str() == self.priority);
+            let unknown = || {
+                Error::new(
+                    ErrorKind::InvalidInput,
+                    "the priority must be `high`, `normal` or `low`",
+                )
+            };
+            filter = filter.priority(known.ok_or_else(unknown)?);
+        }
+        filter.tenant = exact(&self.tenant);
         filter.error_group.clone_from(&self.error);
         filter.text = text(&self.text)?;
         (filter.subject, filter.ordering_key) = (exact(&self.subject), exact(&self.key));
@@ -154,11 +171,12 @@ impl Filter {
         Ok(filter)
     }
 
-    fn text_fields(&self) -> [Field<'_>; 5] {
+    fn text_fields(&self) -> [Field<'_>; 6] {
         [
             ("text", "Text", "in the id, error or payload", &self.text),
             ("subject", "Subject", "such as mail.*", &self.subject),
             ("key", "Ordering key", "", &self.key),
+            ("tenant", "Tenant", "fairness key", &self.tenant),
             ("since", "Since (UTC)", "such as 2h", &self.since),
             ("until", "Until (UTC)", "YYYY-MM-DD", &self.until),
         ]
@@ -172,7 +190,9 @@ impl Filter {
 
     /// Returns whether any condition is set, apart from the tab and the error pattern.
     pub(crate) fn is_search(&self) -> bool {
-        !self.consumer.is_empty() || self.text_fields().iter().any(|field| !field.value.is_empty())
+        !self.consumer.is_empty()
+            || !self.priority.is_empty()
+            || self.text_fields().iter().any(|field| !field.value.is_empty())
     }
 
     /// Returns whether a condition is set that makes sense only in the current tab.
@@ -186,6 +206,7 @@ impl Filter {
             ("state", self.state.as_str()),
             ("scheduled", &self.scheduled),
             ("consumer", &self.consumer),
+            ("priority", &self.priority),
         ];
         fields.extend(self.text_fields().map(|field| (field.name, field.value)));
         fields.retain(|(_, value)| !value.is_empty());
@@ -213,6 +234,15 @@ impl Filter {
                             autocapitalize="none" spellcheck="false";
                     }
                 }
+                label {
+                    span.quiet { "Priority" }
+                    select name="priority" autocomplete="off" {
+                        option value="" { "any" }
+                        @for name in Priority::ALL.map(Priority::as_str) {
+                            option value=(name) selected[name == self.priority] { (name) }
+                        }
+                    }
+                }
                 button { "Filter" }
             }
         }
@@ -224,6 +254,7 @@ impl Filter {
             @if self.is_scheduled() { dt { "State" } dd { "scheduled" } }
             @else if !self.state.is_empty() { dt { "State" } dd { (short(&self.state)) } }
             @if !self.consumer.is_empty() { dt { "Waits for" } dd { "a consumer that can run it" } }
+            @if !self.priority.is_empty() { dt { "Priority" } dd { (short(&self.priority)) } }
             @if let Some(error) = &self.error { dt { "Error" } dd { (short(error)) } }
             @for field in self.text_fields() { @if !field.value.is_empty() { dt { (field.label) } dd { (short(field.value)) } } }
         }

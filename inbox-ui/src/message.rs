@@ -121,7 +121,7 @@ impl Ending {
             ),
             Resolution::Canceled => (
                 "Canceled",
-                "The application canceled it, so its handler never committed.",
+                "The application or an operator canceled it, so its handler never committed.",
                 "Stored",
             ),
             Resolution::FailureHandled(_) => (
@@ -182,6 +182,7 @@ fn pending(pending: &PendingMessage, blocked: Option<&BlockedKey>, here: &str, m
     html! {
         div.state.bad[pending.state == PendingState::Dead] {
             (state(pending))
+            (progress(pending))
             @if let Some(blocked) = blocked { (blocked::summary(blocked)) } @else { (blocked::blocking_notice(pending)) }
             @if mode == Mode::ReadWrite {
                 div.buttons {
@@ -231,6 +232,11 @@ fn pending(pending: &PendingMessage, blocked: Option<&BlockedKey>, here: &str, m
             }
         }
     }
+}
+
+/// Renders what the step of a running message has last reported.
+pub(crate) fn progress(pending: &PendingMessage) -> Markup {
+    html! { @if let Some(text) = pending.progress() { p.example { "Progress: " (input::printable(&text)) } } }
 }
 
 fn state(pending: &PendingMessage) -> Markup {

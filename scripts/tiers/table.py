@@ -17,6 +17,10 @@ SERVERS = f"{STORES} pgbouncer nats-server rabbitmq"
 STORE_SOURCES = "inbox-postgres/src inbox-mysql/src inbox-sqlite/src inbox-redis/src inbox-mongodb/src"
 
 OTHER_DRIVERS = "sqlx_0_8|tokio_postgres|sea_orm|diesel|^cancel::|_drivers|strict::driver"
+# Each of these wraps sqlx or tokio-postgres, or shares its code with sqlx 0.9. CI runs the laws on those two.
+LAWS_OF_DERIVED_DRIVERS = "^conformance::(sqlx_0_8|sea_orm|diesel_async)::"
+# Stores keep checkpoints as opaque rows. So CI replays every release's on SQLite, and the first and last on the others.
+MIDDLE_CHECKPOINTS = "^released::of_(84f0403|83baed9|45e2041|6deadf7)::checkpoints$"
 # Most of these compute for several seconds, because they simulate a long time.
 SLOW_CONSUMERS = (
     "^(chaos|schedules)::|^contention::held_row_|^full_disk::ten_minutes_|^kills::only_attempt_"
@@ -26,18 +30,23 @@ SLOW_CONSUMERS = (
     "|^timers::cancel_removes_|^failing_messages_do_not|^rate_limits::three_|^late_id_limits::five_thousand_"
     "|^sources::retries_of_a_renamed_|^slow_retries::keys_resume_within_125_|^unknown_types::job_that_no_instance_"
     "|^read_ahead::(full_matrix_|flood_keeps_)|^failure_handlers::(service_outage::|crashes::kill_at_any_)"
+    "|^failure_handlers::(crashes::crashes_are_bounded|order::keeps_the_order_in_batches|store_faults::survives_)"
+    "|^fairness::(crashing_job_delays_|job_moves_)|^blocked_keys::payments_wait_|^late_ids::copies_are_found_behind_"
+    "|^destinations::full_or_silent_|^failures::thousands_|^contention::rivals_"
 )
 # These start servers of their own, fill large tables, or wait for time limits.
 LONGER_POSTGRES = (
-    "^(backup|checkpoints|managed|plans|pooler|privileges|purge|released|roles|silence|upkeep)::"
-    "|^sql::(cancel|crashes_|dropped_|handover|idle_limit)|^sql::enqueue::.*_too_large_|^claims::store_uses_"
+    "^(backup|checkpoints|managed|pages|plans|pooler|purge|released|roles|silence|upkeep)::"
+    "|^sql::(cancel|crashes_|dropped_|idle_limit)|^sql::enqueue::.*_too_large_|^claims::store_uses_"
 )
+SLOW_POSTGRES = f"^(privileges|sql::handover)::|^backup::free_key_|{MIDDLE_CHECKPOINTS}"
 SLOW_SYSTEMS = (
-    "^(on_each_broker|jetstream|leases|orders_api|shards|status|two_primaries)::|^clocks::(?!purge_|.*_on_redis)"
+    "^(on_each_broker|fairness|jetstream|leases|orders_api|shards|status|two_primaries)::"
+    "|^clocks::(?!purge_|.*_on_redis)|^billing::next_run_continues_|^jobs::no_flood_"
 )
 SLOW_MYSQL = (
     "^(conformance::without_binary_log|sql::silence|sql::handover|backup|privileges|queues)::"
-    "|^durability::record_of_a_duplicate_survives_"
+    f"|^durability::record_of_a_duplicate_survives_|{MIDDLE_CHECKPOINTS}"
 )
 # These wait until idle connections and subscriptions end.
 SLOW_REDIS = "^growth::.*_close$|^listen::(subscriptions_end_|.*_unsubscribe$)"
@@ -45,11 +54,11 @@ SLOW_REDIS = "^growth::.*_close$|^listen::(subscriptions_end_|.*_unsubscribe$)"
 SLOW_MONGODB = (
     "^(conformance::cluster|cluster|limits|majority|privileges|queues|unfinished)::|^conformance::.*::handover$"
     "|^consumer::each_message_|^sending::handler_that_sends_|^sessions::claims_and_enqueues_"
-    "|^contention::(eight_takers|take_on_a_slow_server)_|^unsafe_settings::claims_without_setup_"
+    f"|^contention::(eight_takers|take_on_a_slow_server)_|^unsafe_settings::claims_without_setup_|{MIDDLE_CHECKPOINTS}"
 )
 SLOW_KAFKA = "^(group|guide|histories|java|logins|permissions|protocols|topics)::"
 SLOW_RABBITMQ = "^(connections|delivery_limit|permissions|tls)::|^publishing::memory_alarm_"
-SLOW_FAULTS = "other_single_stores$|in_a_chain$|do_not_heal$|^clock_steps_"
+SLOW_FAULTS = "other_single_stores$|in_a_chain$|do_not_heal$|^clock_steps_|^jobs_with_limits_|^either_the_handler_"
 SERVICE = ("http", "json", "nats", "postgres", "service")
 
 
@@ -97,6 +106,7 @@ PARTS: dict[str, list[Row]] = {
         Tests(CI, "custom-store", "plain_sql", needs="postgresql"),
     ],
     "etcd": [
+        Command(ALL, "scripts/etcd-store --lint", needs="protoc", load=COMPUTES),
         # One after the other, because the laws have time limits.
         Command(ALL, "scripts/etcd-store --skip cluster::", needs="etcd protoc", load=HEAVY),
         Command(ALL, "scripts/etcd-store cluster::", needs="etcd protoc", load=HEAVY),
@@ -108,6 +118,7 @@ PARTS: dict[str, list[Row]] = {
         Tests(CI, "inbox-system-tests", "sqlite_sqlx", features=("sqlite-sqlx",)),
     ],
     "postgres-drivers": [
+        Tests(ALL, "inbox-postgres", "postgres", LAWS_OF_DERIVED_DRIVERS, needs=POSTGRES, needs_everything=True),
         Tests(CI, "inbox-postgres", "postgres", OTHER_DRIVERS, needs=POSTGRES, needs_everything=True, is_slow=True),
         Tests(CI, "inbox-postgres", "lib", "diesel", needs="postgresql", needs_everything=True),
     ],
@@ -117,12 +128,14 @@ PARTS: dict[str, list[Row]] = {
     "postgres": [
         Tests(CI, "inbox-postgres", "postgres", "^functions::python_", needs="postgresql psycopg2"),
         Tests(ALL, "inbox-postgres", "postgres", "^sql::silence::", needs="postgresql", threads=8, is_slow=True),
+        Tests(ALL, "inbox-postgres", "postgres", SLOW_POSTGRES, needs=POSTGRES, is_slow=True),
         Tests(CI, "inbox-postgres", "postgres", LONGER_POSTGRES, needs=POSTGRES, is_slow=True),
         Tests(QUICK, "inbox-postgres", "postgres", needs=POSTGRES, is_slow=True),
         Tests(QUICK, "inbox-postgres", "lib"),
     ],
     "redis": [
         Tests(ALL, "inbox-redis", "redis", SLOW_REDIS, needs="redis"),
+        Tests(ALL, "inbox-redis", "redis", MIDDLE_CHECKPOINTS, needs="redis", threads=4),
         Tests(CI, "inbox-redis", "redis", "^released::", needs="redis", threads=5),
         Tests(CI, "inbox-redis", "redis", "^tls::", needs="redis openssl"),
         Tests(QUICK, "inbox-redis", "redis", needs="redis"),
@@ -167,7 +180,8 @@ PARTS: dict[str, list[Row]] = {
     "rabbitmq": [
         Tests(CI, "inbox-rabbitmq", "lib"),
         Tests(ALL, "inbox-rabbitmq", "rabbitmq", SLOW_RABBITMQ, needs=RABBITMQ, is_slow=True),
-        Tests(CI, "inbox-rabbitmq", "rabbitmq", needs=RABBITMQ, is_slow=True),
+        # Beside other rows, RabbitMQ takes minutes to start.
+        Tests(CI, "inbox-rabbitmq", "rabbitmq", needs=RABBITMQ, load=HEAVY),
     ],
     "nats": [
         Tests(ALL, "inbox-nats", "jetstream", "_of_the_minority$", needs="nats-server"),
@@ -251,7 +265,6 @@ PARTS: dict[str, list[Row]] = {
     "lint": [
         Command(CI, "python3 scripts/tiers/test_watch.py"),
         Command(CI, "python3 scripts/tiers/test_prerequisites.py"),
-        Command(CI, "scripts/etcd-store --lint", needs="protoc", load=COMPUTES),
         Command(CI, "python3 scripts/tiers/lint.py", needs_everything=True, load=COMPUTES),
     ],
     "release": [

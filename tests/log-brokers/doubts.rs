@@ -89,11 +89,11 @@ async fn write(tx: &mut MemoryTx<Vec<String>>, message: &Message) -> Result<()> 
     Ok(())
 }
 
-/// A deployment can give the odd messages other ids by changing `odd_prefix`.
-fn ids(odd_prefix: &'static str) -> IdSource {
+/// A deployment gives the messages in `changed` other ids.
+fn ids(changed: Vec<u64>) -> IdSource {
     IdSource::from_fn(move |message| {
-        let is_odd = text(message).parse::<u64>().is_ok_and(|number| number % 2 == 1);
-        MessageId::new(format!("{}{}", if is_odd { odd_prefix } else { "" }, text(message)))
+        let is_changed = text(message).parse().is_ok_and(|number| changed.contains(&number));
+        MessageId::new(format!("{}{}", if is_changed { "new-" } else { "" }, text(message)))
     })
 }
 
@@ -126,7 +126,7 @@ impl<F: Fixture> Service<F> {
     }
 
     async fn consumer(&self, inbox: &Inbox<Store>) -> Consumer<F::Broker, Store> {
-        Consumer::new(self.fixture.connect(ids("")).await, inbox.clone())
+        Consumer::new(self.fixture.connect(ids(Vec::new())).await, inbox.clone())
     }
 
     async fn wait_for_checkpoint(&self) {
@@ -249,8 +249,14 @@ pub(crate) async fn crash_and_other_ids_for_one_type<F: Fixture>() {
         service.process_in(&inbox, Checkpointing::On, 40).await;
         let mut table = CheckpointTable::read(inbox.store(), inbox.group()).await.unwrap();
         assert!(table.write(&earlier).await.unwrap());
-        let consumer = Consumer::new(service.fixture.connect(ids("new-")).await, service.inbox.clone());
+        // Timing decides which messages became anchors, and another id for an anchor would reveal the deployment.
+        let anchors = [earlier.anchor, earlier.checked_anchor].into_iter().flatten();
+        let anchors: Vec<_> = anchors.chain(earlier.evidence.earlier_anchors).collect();
+        let is_anchor = |number: u64| anchors.iter().any(|anchor| anchor.position == F::START + number);
+        let before_gap = (0..11).find(|number| !is_anchor(*number)).unwrap();
         let odd: Vec<u64> = (11..51).step_by(2).collect();
+        let changed = ids([&[before_gap], &odd[..]].concat());
+        let consumer = Consumer::new(service.fixture.connect(changed).await, service.inbox.clone());
         service.expect_doubts(consumer, &odd, decision).await;
     }
 }

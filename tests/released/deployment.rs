@@ -62,6 +62,16 @@ pub(crate) fn succeed(mut command: Command) -> String {
 /// A process that is killed when this value is dropped.
 pub(crate) struct Process(pub(crate) Child);
 
+impl Process {
+    #[cfg(feature = "mongodb")]
+    pub(crate) fn shut_down(mut self) {
+        use rustix::process::{Pid, Signal, kill_process};
+
+        kill_process(Pid::from_child(&self.0), Signal::INT).unwrap();
+        self.0.wait().unwrap();
+    }
+}
+
 impl Drop for Process {
     fn drop(&mut self) {
         let _ = self.0.kill();

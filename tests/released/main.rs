@@ -15,4 +15,8 @@ mod schedules_and_limits;
 mod service;
 mod shop;
 mod side_by_side;
+#[cfg(all(feature = "mysql", feature = "postgres"))]
+mod sql;
 mod timers;
+#[cfg(all(feature = "mysql", feature = "postgres"))]
+mod without_setup;

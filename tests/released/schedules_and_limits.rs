@@ -61,7 +61,7 @@ async fn upgrade<S: Transactions + Pending + Upkeep>(inbox: Inbox<S>, url: &str)
 }
 
 /// Waits for the messages that [`shop::add_work`] has added under this name.
-async fn work_is_done<S: Pending + Upkeep>(inbox: &Inbox<S>, name: &str) {
+pub(crate) async fn work_is_done<S: Pending + Upkeep>(inbox: &Inbox<S>, name: &str) {
     for kind in ["label", "remind"] {
         for number in 0..MESSAGES {
             processed(inbox, &format!("{kind}-{name}-{number}")).await;

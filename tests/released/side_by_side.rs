@@ -20,6 +20,20 @@ async fn both_versions_write_each_invoice_once_despite_failures_and_kills() {
     tests.join_all().await;
 }
 
+#[cfg(all(feature = "mysql", feature = "postgres"))]
+#[tokio::test(flavor = "multi_thread", worker_threads = 8)]
+async fn both_versions_write_each_invoice_once_on_tables_that_the_release_has_migrated() {
+    let mut tests = JoinSet::new();
+    for store in Store::one_of_each() {
+        // Only the SQL stores look different after the release has migrated them.
+        if !matches!(store, Store::Redis(_)) {
+            crate::sql::load_schema_3(&store).await;
+            tests.spawn(roll_out(store));
+        }
+    }
+    tests.join_all().await;
+}
+
 /// The stream has 400 events. That at position 50 is an order, whose invoice is missing until an operator retries it.
 async fn roll_out(store: Store) {
     let deployment = Deployment::start(store).await;
@@ -46,8 +60,12 @@ async fn roll_out(store: Store) {
 async fn both_versions_write_each_invoice_once_on_mongodb() {
     let deployment = Deployment::start(Store::MongoDb(inbox_test_servers::MongoDb::start())).await;
     let mut processes = vec![spawn(&deployment, Released)];
-    deployment.wait_for(&mut processes, 320).await;
-    processes.push(spawn(&deployment, Today));
+    for (remaining, version) in [(340, Today), (180, Released)] {
+        deployment.wait_for(&mut processes, remaining).await;
+        processes.push(spawn(&deployment, version));
+        deployment.wait_for(&mut processes, remaining - 80).await;
+        processes.remove(0).shut_down();
+    }
     deployment.wait_for(&mut processes, 0).await;
     drop(processes);
     assert_each_invoice_once(&deployment);

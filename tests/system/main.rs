@@ -15,7 +15,10 @@ mod billing;
 mod brokers;
 #[cfg(all(feature = "mysql", feature = "postgres", feature = "redis", target_os = "linux"))]
 mod clocks;
+#[cfg(all(feature = "http", feature = "postgres", feature = "service"))]
+mod exports;
 mod failure_handlers;
+mod fairness;
 mod full_disk;
 #[cfg(feature = "nats")]
 mod jetstream;

@@ -9,7 +9,7 @@ DROP TRIGGER inbox_pending_inserted;
 DROP TRIGGER inbox_pending_updated;
 DROP TRIGGER inbox_pending_deleted;
 DROP TRIGGER inbox_pending_replaced;
-DROP TRIGGER inbox_pending_lockout;
+DROP TRIGGER IF EXISTS inbox_pending_lockout;
 DROP TABLE inbox_pending_heads;
 DROP INDEX inbox_events_by_age;
 DROP INDEX inbox_pending_due;

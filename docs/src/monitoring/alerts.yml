@@ -44,7 +44,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook: runbooks/no-consumer.md
+          runbook: runbooks/stuck-key.md#no-consumer
           summary: "{{ $labels.messaging_consumer_group_name }}: messages wait for a consumer that can run them"
           description: >-
             Nothing is lost, but no instance with their route and source has run them. First, find out what they need:
@@ -119,7 +119,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook: runbooks/handled-failures.md
+          runbook: runbooks/messages-fail.md#handled-failures
           summary: "{{ $labels.messaging_consumer_group_name }}: failure handlers completed failed messages"
           description: >-
             These messages failed permanently, and there is no dead letter to retry. First, read the errors in the
@@ -150,7 +150,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook: runbooks/not-stored.md
+          runbook: runbooks/messages-fail.md#too-large-to-store
           summary: "{{ $labels.messaging_consumer_group_name }}: the store rejects a failed message"
           description: >-
             First, read the consumer's errors, which name the message and the limit of the database. With the code
@@ -166,7 +166,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook: runbooks/out-of-order.md
+          runbook: runbooks/repeated-effect.md#out-of-order-messages
           summary: "{{ $labels.messaging_consumer_group_name }}: messages may be out of order"
           description: >-
             No effect is lost or repeated. First, read the consumer's warnings with a code that starts with
@@ -254,7 +254,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook: runbooks/id-conflicts.md
+          runbook: runbooks/not-published.md#id-conflicts
           summary: "{{ $labels.messaging_consumer_group_name }}: different messages have the same id"
           description: >-
             The later ones were not enqueued or sent. First, find the error in the application's log or dead letters.
@@ -269,7 +269,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook: runbooks/differing-duplicates.md
+          runbook: runbooks/dead-letters.md#different-payload
           summary: "{{ $labels.messaging_consumer_group_name }}: messages reuse an id with a different payload"
           description: >-
             They have not run, and are kept as dead letters. First, find out whether they are different events, because
@@ -339,14 +339,14 @@ groups:
           summary: "{{ $labels.messaging_consumer_group_name }}: the broker replays finished messages, which are skipped"
           description: >-
             No effect is repeated. First, find out who has rewound the subscription, or why the broker has lost its position.
-            If the messages should be processed again, see "Messages must run again" in the guide.
+            If the messages should be processed again, see "Reprocess messages" in the runbook.
 
       - alert: InboxTimerLate
         expr: max by (messaging_consumer_group_name) (inbox_timers_lateness_seconds) > 600
         labels:
           severity: warning
         annotations:
-          runbook: runbooks/late-timer.md
+          runbook: runbooks/stuck-key.md#late-timer
           summary: "{{ $labels.messaging_consumer_group_name }}: a timer or a scheduled run is late"
           description: >-
             The timer or run is {{ $value | humanizeDuration }} overdue. After an outage, this alert clears on its own.
@@ -387,7 +387,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook: runbooks/hold.md
+          runbook: runbooks/stuck-key.md#rate-limit-on-hold
           summary: "{{ $labels.messaging_consumer_group_name }}: a rate limit is on a long hold"
           description: >-
             The affected messages wait for another {{ $value | humanizeDuration }}. First, read the handler's reason:
@@ -402,7 +402,7 @@ groups:
         labels:
           severity: info
         annotations:
-          runbook: runbooks/late-timer.md
+          runbook: runbooks/stuck-key.md#late-timer
           summary: "{{ $labels.messaging_consumer_group_name }}: a schedule has skipped runs"
           description: >-
             Its policy or an operator may want that, but an outage can also be the cause. First, look for

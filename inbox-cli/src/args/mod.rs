@@ -16,7 +16,7 @@ use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
 use inbox::ConsumerGroup;
 
-pub(crate) use self::pending::{Choice, Discard, Export, Filter, List, Pending, Repair, Restore, Retry};
+pub(crate) use self::pending::{Cancel, Choice, Discard, Export, Filter, List, Pending, Repair, Restore, Retry};
 pub(crate) use self::timers::{HoldCommand, TimerCommand, Timers};
 pub(crate) use self::values::Id;
 use self::values::{address, age, seconds};
@@ -181,7 +181,7 @@ pub(crate) enum Command {
     #[command(after_help = SHOW)]
     Show(Show),
 
-    /// List, export, retry, repair or discard failed messages
+    /// List, export, retry, repair, discard or cancel failed messages and jobs
     #[command(subcommand)]
     Pending(Pending),
 
@@ -192,6 +192,8 @@ pub(crate) enum Command {
     Retry(Retry),
     #[command(hide = true)]
     Discard(Discard),
+    #[command(hide = true)]
+    Cancel(Cancel),
 
     /// List, run, cancel or pause timers and schedules
     #[command(after_help = timers::HELP, alias = "schedules")]

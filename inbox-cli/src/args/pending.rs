@@ -4,8 +4,9 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::SystemTime;
 
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand, ValueEnum};
-use inbox::{PendingFilter, PendingState, Snapshot, input};
+use inbox::{PendingFilter, PendingState, Priority, Snapshot, input};
 
 use super::values::{Id, period, time};
 
@@ -32,16 +33,19 @@ pub(crate) enum Pending {
 
     /// Undo a discard, making the messages dead letters or waiting again
     Restore(Restore),
+
+    /// Cancel a job for good, even if it is running
+    Cancel(Cancel),
 }
 
 const LIST: &str = "\
 See `inbox --help` for the meaning of each state.
 
 JSON: id, message_id (the producer's original id), group, state, attempts, error, subject,
-available_at, created_at, is_scheduled, blocks_key. With --by-error: group, error, example, count,
-oldest, shown. With --by-subject: group, subject, filter (the value for --subject that selects only
-this subject), count, scheduled, oldest. With --blocked: the fields of the blocking message,
-ordering_key, behind";
+available_at, created_at, is_scheduled, blocks_key, priority, progress. With --by-error: group,
+error, example, count, oldest, shown. With --by-subject: group, subject, filter (the value for
+--subject that selects only this subject), count, scheduled, oldest. With --blocked: the fields of
+the blocking message, ordering_key, behind";
 
 const RETRY: &str = "\
 Makes the messages due now, so that running consumers process them, starting again at attempt 1.
@@ -67,9 +71,21 @@ otherwise a dead letter that blocks nothing.
 
 JSON: group, result, count";
 
+const CANCEL: &str = "\
+Deletes the message and its payload, and records it as canceled. Its id stays used, and no handler
+or failure handler runs. Unlike a discard, this also stops a running job, and cannot be undone.
+
+A running step is dropped when its lease is next renewed, by default within 10 seconds. A handler
+whose transaction has begun may still commit, and the command then fails.
+
+JSON: id, group, result, was_dequeued (whether its step may have run)
+
+Exit codes: 0 if the message was canceled, 3 if it has already ended or there is no such message.";
+
 const EXPORT: &str = "\
-JSON: the fields of `list` except is_scheduled, plus origin, ordering_key, published_at, headers,
-payload and original_payload. Values that are not UTF-8 are encoded as {\"base64\": TEXT}.";
+JSON: the fields of `list` except is_scheduled and progress, plus origin, ordering_key,
+published_at, headers, payload and original_payload. Values that are not UTF-8 are encoded as
+{\"base64\": TEXT}.";
 
 const REPAIR: &str = "\
 Example:
@@ -147,6 +163,14 @@ pub(crate) struct Conditions {
     #[arg(long, value_name = "KEY")]
     pub(crate) ordering_key: Option<String>,
 
+    /// Only messages with this priority. Messages from a broker are normal
+    #[arg(long, value_parser = priority())]
+    priority: Option<Priority>,
+
+    /// Only jobs that were enqueued with exactly this fairness key
+    #[arg(long, value_name = "KEY")]
+    tenant: Option<String>,
+
     /// Only messages that first failed or started waiting at or after TIME, such as `2026-12-01T14:30` (UTC) or `2h`
     /// (two hours ago)
     #[arg(long, value_name = "TIME", value_parser = time)]
@@ -163,6 +187,11 @@ pub(crate) struct Conditions {
     /// Only messages discarded in this time range, such as `10m..` for the last ten minutes
     #[arg(long, value_name = "TIME..TIME", value_parser = period)]
     discarded_at: Option<Range<SystemTime>>,
+}
+
+fn priority() -> impl TypedValueParser<Value = Priority> {
+    let by_name = |name: String| Priority::ALL.into_iter().find(|priority| priority.as_str() == name);
+    PossibleValuesParser::new(Priority::ALL.map(Priority::as_str)).try_map(move |name| by_name(name).ok_or("unknown"))
 }
 
 impl Filter {
@@ -194,6 +223,8 @@ impl Filter {
         filter.error_group.clone_from(&conditions.error_group);
         filter.subject.clone_from(&conditions.subject);
         filter.ordering_key.clone_from(&conditions.ordering_key);
+        filter.priority = conditions.priority;
+        filter.tenant.clone_from(&conditions.tenant);
         filter.due_before = conditions.due_before;
         filter.discarded_at.clone_from(&conditions.discarded_at);
         (filter.since, filter.until) = (conditions.since, conditions.until);
@@ -215,7 +246,7 @@ pub(crate) struct List {
 
     /// List blocked ordering keys, each with its blocking message and the number of messages behind it
     #[arg(long, conflicts_with_all = ["by_error", "state", "text", "error", "error_group", "subject"])]
-    #[arg(conflicts_with_all = ["since", "until", "due_before", "discarded_at", "no_consumer"])]
+    #[arg(conflicts_with_all = ["since", "until", "due_before", "discarded_at", "no_consumer", "priority", "tenant"])]
     pub(crate) blocked: bool,
 
     /// Show at most N messages (or errors or subjects) per group
@@ -303,6 +334,17 @@ pub(crate) struct Restore {
 
     #[command(flatten)]
     pub(crate) choice: Choice,
+}
+
+#[derive(Args)]
+#[command(after_help = CANCEL)]
+pub(crate) struct Cancel {
+    /// The message id
+    pub(crate) id: Id,
+
+    /// Do not ask for confirmation
+    #[arg(long)]
+    pub(crate) yes: bool,
 }
 
 /// The states to which `restore --to` can return a discarded message.

@@ -1,7 +1,7 @@
 //! `inbox forget`
 
 use inbox::for_consumers::ordered::{IdOrder, number_of};
-use inbox::for_consumers::state::GroupState;
+use inbox::for_consumers::state::{GroupState, IdOrderRow};
 use inbox::{ErrorKind, Inbox, MessageId};
 use serde_json::json;
 
@@ -121,9 +121,8 @@ async fn id_order<S: Store>(inbox: &Inbox<S>) -> IdOrder {
     let Some(store) = inbox.store().checkpoints() else {
         return IdOrder::Unordered;
     };
-    let read = GroupState::in_table(store, inbox.group()).ids().await;
-    let row = read.and_then(|read| read.get());
-    row.map_or(IdOrder::Unordered, |row| row.order)
+    let read = GroupState::in_table(store, inbox.group()).read::<IdOrderRow>().await;
+    read.and_then(|read| read.order()).unwrap_or(IdOrder::Unordered)
 }
 
 /// Picks the group in which to forget a message that has no record.

@@ -187,9 +187,9 @@ async fn first_due_before<S: Store>(inbox: &Inbox<S>, kind: WorkKind, cutoff: Sy
 /// as rate-limited, so without this check we would report them as overdue.
 async fn is_rate_limited_since<S: Store>(inbox: &Inbox<S>, cutoff: SystemTime) -> Result<bool> {
     let id = LimitRow::id(CONSUMER_SCOPE)?;
-    let limit = match GroupState::of(inbox).limit(&id).await {
+    let limit = match GroupState::of(inbox).read_key::<LimitRow>(&id).await {
         Err(error) if is_refusal(&error) => return Ok(false),
-        rows => rows?.get(&id),
+        rows => rows?.limit(&id),
     };
     let last_use = limit.declared_at.max(limit.drawn_at).max(limit.held_until);
     Ok(last_use > to_ticks(cutoff, Duration::from_micros(1)))

@@ -192,7 +192,8 @@ impl Found {
             || state(pending),
             |first| format!("waiting for the earlier message {}", display_id(first)),
         );
-        let mut text = format!("{group}: {state}\n") + &lines("error", &pending.error);
+        let mut text = format!("{group}: {state}\n") + &field("progress", &pending.progress().unwrap_or_default());
+        text += &lines("error", &pending.error);
         text += &history(&pending.failures());
         if let Some(BlockedKey { first, behind, .. }) = &self.blocked {
             text += &field(

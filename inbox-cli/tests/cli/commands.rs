@@ -136,7 +136,7 @@ fn list_shows_pending_messages(store: &Store) {
         json!({
             "id": uuid, "message_id": "b", "group": "billing", "state": "waiting", "attempts": 2, "error": "timeout",
             "is_scheduled": false, "subject": "orders.created", "available_at": waiting["available_at"], "created_at": waiting["created_at"],
-            "blocks_key": false, "waits_for": null, "priority": "normal",
+            "blocks_key": false, "waits_for": null, "priority": "normal", "progress": null,
         })
     );
     assert_eq!(store.run(["pending", "list", "--dead", "--json"]).json().len(), 2);

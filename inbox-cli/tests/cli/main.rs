@@ -12,6 +12,7 @@ mod exec;
 mod frozen;
 mod input;
 mod job_names;
+mod jobs;
 mod options;
 mod ordered_ids;
 mod overdue;

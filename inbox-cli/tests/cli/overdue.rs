@@ -123,8 +123,8 @@ fn use_limit_of_consumer(store: &Store, time: SystemTime) {
     };
     store.with_checkpoints(async |table| {
         let state = GroupState::in_table(table, &group);
-        let old = state.limit(&id).await.unwrap();
-        assert!(state.set_limit(&old, &id, Some(&limit)).await.unwrap());
+        let old = state.read_key::<LimitRow>(&id).await.unwrap();
+        assert!(state.write(&old.with_key(&id), Some(&limit)).await.unwrap());
     });
 }
 

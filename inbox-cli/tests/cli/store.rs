@@ -9,6 +9,7 @@ use inbox::mysql::{MySqlInbox, sqlx::MySqlPool};
 use inbox::postgres::{PostgresInbox, sqlx::PgPool};
 use inbox::redis::RedisInbox;
 use inbox::sqlite::SqliteInbox;
+use inbox::store::internal::AnyStore;
 use inbox::{
     Checkpoints, ConsumerGroup, InboxStore, Message, MessageId, Pending, PendingMessage, PendingState, Timer,
     Transactions, Upkeep,
@@ -175,6 +176,19 @@ impl Store {
                 Opened::Postgres(store) => write(store, group, messages).await,
             }
         });
+    }
+
+    /// Returns an inbox of one type for all kinds of store, so that a test compiles its consumer once.
+    pub(crate) async fn erased(&self, group: &str) -> inbox::Inbox<AnyStore> {
+        fn erase(store: impl Transactions, group: &str) -> inbox::Inbox<AnyStore> {
+            inbox::for_consumers::erase(&inbox::Inbox::new(store, group).unwrap())
+        }
+        match self.open().await {
+            Opened::Sqlite(store) => erase(store, group),
+            Opened::Redis(store) => erase(store, group),
+            Opened::MySql(store) => erase(store, group),
+            Opened::Postgres(store) => erase(store, group),
+        }
     }
 
     async fn open(&self) -> Opened {

@@ -33,7 +33,7 @@ fn cells(table: &str, age: usize) -> Vec<String> {
     table.lines().map(line).collect()
 }
 
-fn sorted(store: &Store, options: &str) -> String {
+pub(crate) fn sorted(store: &Store, options: &str) -> String {
     let listed = store.listed(options);
     let mut ids: Vec<&str> = listed.split(' ').collect();
     ids.sort_unstable();

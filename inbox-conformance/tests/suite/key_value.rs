@@ -15,27 +15,27 @@ fn complete_fixture(kind: Kind) -> KeyValueFixture {
 }
 
 mod embedded {
-    inbox_conformance::laws!(strict: super::complete_fixture(super::Kind::Embedded));
+    inbox_conformance::laws!(super::complete_fixture(super::Kind::Embedded));
 }
 
 mod embedded_one_writer {
-    inbox_conformance::laws!(strict: super::complete_fixture(super::Kind::EmbeddedOneWriter));
+    inbox_conformance::laws!(super::complete_fixture(super::Kind::EmbeddedOneWriter));
 }
 
 mod limited {
-    inbox_conformance::laws!(strict: super::complete_fixture(super::Kind::Limited));
+    inbox_conformance::laws!(super::complete_fixture(super::Kind::Limited));
 }
 
 mod locking {
-    inbox_conformance::laws!(strict: super::complete_fixture(super::Kind::Locking));
+    inbox_conformance::laws!(super::complete_fixture(super::Kind::Locking));
 }
 
 mod one_writer {
-    inbox_conformance::laws!(strict: super::complete_fixture(super::Kind::OneWriter));
+    inbox_conformance::laws!(super::complete_fixture(super::Kind::OneWriter));
 }
 
 mod server {
-    inbox_conformance::laws!(strict: super::complete_fixture(super::Kind::Server));
+    inbox_conformance::laws!(super::complete_fixture(super::Kind::Server));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -62,15 +62,15 @@ impl Fixture for MemoryFixture {
 }
 
 mod wait {
-    inbox_conformance::laws!(strict: super::MemoryFixture::new(super::WaitPolicy::Wait));
+    inbox_conformance::laws!(super::MemoryFixture::new(super::WaitPolicy::Wait));
 }
 
 mod dont_wait {
-    inbox_conformance::laws!(strict: super::MemoryFixture::new(super::WaitPolicy::DontWait));
+    inbox_conformance::laws!(super::MemoryFixture::new(super::WaitPolicy::DontWait));
 }
 
 mod at_most {
-    inbox_conformance::laws!(strict: super::MemoryFixture::new(super::WaitPolicy::AtMost(
+    inbox_conformance::laws!(super::MemoryFixture::new(super::WaitPolicy::AtMost(
         std::time::Duration::from_millis(10)
     )));
 }

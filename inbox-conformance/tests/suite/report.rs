@@ -141,12 +141,12 @@ fn required_laws() -> Vec<Law> {
 }
 
 #[test]
-fn guide_lists_each_capability_with_its_laws() {
-    let guide = include_str!("../../../docs/src/writing-a-fast-store.md").replace('\n', " ");
+fn readme_lists_each_capability_with_its_laws() {
+    let readme = include_str!("../../README.md").replace('\n', " ");
     let list = |laws: &[Law]| laws.iter().map(|law| format!("`{law}`")).collect::<Vec<_>>().join(", ");
     let required = format!("**Laws.** {}.", list(&required_laws()));
-    assert!(guide.contains(&required), "{required}");
-    let mut rest = guide.as_str();
+    assert!(readme.contains(&required), "{required}");
+    let mut rest = readme.as_str();
     for capability in Capability::ALL {
         let row = format!(
             "| {capability} | {} | {} |",

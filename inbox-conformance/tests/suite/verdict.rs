@@ -263,10 +263,6 @@ mod plain {
     inbox_conformance::laws!(super::fixture_for_macros());
 }
 
-mod strict {
-    inbox_conformance::laws!(strict: super::fixture_for_macros());
-}
-
 #[test]
 fn laws_macro_fails_an_unverified_rule() {
     let (has_passed, text) = run_tests(&["verdict::plain::failed_statement", "verdict::plain::take"], &[]);
@@ -292,9 +288,9 @@ fn laws_macro_lists_each_skipped_test_on_request() {
 }
 
 #[test]
-fn strict_laws_macro_fails_a_skipped_or_partly_checked_rule() {
+fn laws_macro_fails_a_skipped_or_partly_checked_rule() {
     for law in [Law::FailedStatement, Law::Isolation] {
-        let (has_passed, text) = run_tests(&[&format!("verdict::strict::{law}")], &[]);
+        let (has_passed, text) = run_tests(&[&format!("verdict::plain::{law}")], &[]);
         assert!(
             !has_passed && text.contains(&format!("law `{law}` is NOT VERIFIED")),
             "{text}"

@@ -8,7 +8,7 @@ use inbox_core::Result;
 use super::drain::DrainTask;
 use crate::checkpoints;
 use crate::engine::extension::Extension;
-use crate::engine::options::GroupKind;
+use crate::engine::options::{GroupKind, Startup};
 use crate::engine::parts::Parts;
 use crate::engine::run::Engine;
 use crate::group::home::Home;
@@ -26,7 +26,7 @@ pub(super) fn engine(mut parts: Parts, schedules: Vec<Schedule>, until: BoxFutur
     let home = Arc::new(Home::new(parts.inboxes()));
     let limits = RateLimits::new(&home, &parts.options)?.map(Arc::new);
     if let Some(limits) = limits.clone() {
-        parts.backlogs.rates = Some(limits);
+        parts.rates = Some(limits);
     }
     if parts.options.group == GroupKind::Handlers {
         parts.check_taken = outbox_mark::reject_outbox_message;
@@ -43,7 +43,7 @@ pub(super) fn engine(mut parts: Parts, schedules: Vec<Schedule>, until: BoxFutur
     // - `KeepRecords` sets the TTL of new records, so it must precede `OutboxGuard`, which may write a record.
     // - `PurgeTasks` must come last. It measures how long the group has been idle, and the first purges keep records
     //   for that much longer.
-    let extensions: Vec<Box<dyn Extension>> = vec![
+    let mut extensions: Vec<Box<dyn Extension>> = vec![
         Box::new(KeepRecords::new(&parts)),
         timers,
         Box::new(LimitTasks { home, limits }),
@@ -53,6 +53,9 @@ pub(super) fn engine(mut parts: Parts, schedules: Vec<Schedule>, until: BoxFutur
         Box::new(PauseWatcher),
         Box::new(PurgeTasks::new(&parts)),
     ];
+    if parts.options.startup == Startup::Resumed {
+        extensions.clear();
+    }
     Ok(Engine {
         parts: Arc::new(parts),
         extensions,

@@ -5,10 +5,12 @@ mod drain;
 mod prepared;
 
 use std::fmt;
+use std::hash::BuildHasher;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
+use foldhash::quality::FixedState;
 use futures_util::future::BoxFuture;
 use inbox_core::store::internal::AnyUpkeep;
 use inbox_core::{BoxError, Inbox, Message, Result, Transactions, Upkeep, for_consumers};
@@ -220,6 +222,25 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// All handlers run in the consumer's task. To use several CPU cores, call [`run_parallel`](Self::run_parallel).
     pub fn concurrency(mut self, transactions: usize) -> Self {
         self.options.concurrency = transactions.max(1);
+        self
+    }
+
+    /// Runs at most this many jobs of one tenant at once in this process. A tenant is a job's
+    /// [fairness key](inbox_core::NewMessage::fairness_key). 0 counts as 1.
+    ///
+    /// By default, a tenant that is alone uses every worker, and another tenant's job then waits until one is free. A
+    /// limit below [`concurrency`](Self::concurrency) keeps workers free. Jobs without a tenant are never limited. With
+    /// [`batch`](Self::batch), every job of a running batch counts. Excess jobs wait in the store.
+    pub fn tenant_concurrency(mut self, jobs: usize) -> Self {
+        self.options.tenant_concurrency = Some(jobs.max(1));
+        self
+    }
+
+    /// Replaces the random choice of the tenant that goes first, so that a simulation can repeat a run.
+    #[doc(hidden)]
+    pub fn seed(mut self, seed: u64) -> Self {
+        // Tenants are ordered by their hashes, so small seeds would all select the same one.
+        self.options.seed = Some(FixedState::default().hash_one(seed));
         self
     }
 

@@ -166,7 +166,7 @@ impl LiveCounts {
             error = error.details(),
             help = "`error` is the handler's error. If it is expected, do nothing. After a bug or outage, run `inbox \
                     pause --group GROUP`, fix the cause, resume the group, and have the developers undo the failure \
-                    handler's effects. External calls were not rolled back. See docs/src/runbooks/handled-failures.md.",
+                    handler's effects. External calls were not rolled back. See docs/src/runbooks/messages-fail.md.",
             "a message failed permanently; its handler's writes were rolled back, its failure handler's were \
              committed, and no dead letter remains"
         );
@@ -196,7 +196,7 @@ impl LiveCounts {
                 reason = "the broker did not deliver an earlier message, or the database has lost this one",
                 help = "Ask the developers to find this message's ordering key from `message_id`, and to check that \
                         key's data for stale updates. Look for a broker failover or a database restore. See \
-                        docs/src/runbooks/out-of-order.md.",
+                        docs/src/runbooks/repeated-effect.md.",
                 "a message may be processed out of order, because an earlier one was not delivered or the database \
                  lost commits"
             ),
@@ -216,7 +216,7 @@ impl LiveCounts {
                 reason = "a handler's commit has moved it to the end of its key",
                 help = "Ask the developers to find this message's ordering key from `message_id`, and to check that \
                         key's data for stale updates. They must also remove the commit from the handler. See \
-                        docs/src/runbooks/partial-effects.md.",
+                        docs/src/runbooks/dead-letters.md.",
                 "a message may be processed out of order, because a handler's own commit moved it behind later \
                  messages"
             ),
@@ -232,7 +232,7 @@ impl LiveCounts {
             error = error.details(),
             help = "Raise the database limit in `error`, usually a size limit, or fix the handler's error in the \
                     `message_failed` warning. Later messages with the same ordering key wait. See \
-                    docs/src/runbooks/not-stored.md.",
+                    docs/src/runbooks/messages-fail.md.",
             "the database refused to store a message for a later attempt; the broker still has it, so it is delayed"
         );
     }
@@ -248,7 +248,7 @@ impl LiveCounts {
             help = "`error` is the database's reason. Check your tables for this message's writes. Only if none were \
                     committed, run `inbox pending discard MESSAGE_ID --group GROUP` and `inbox forget MESSAGE_ID \
                     --group GROUP`, and have the producer resend it. Otherwise, see \
-                    docs/src/runbooks/partial-effects.md.",
+                    docs/src/runbooks/dead-letters.md.",
             "the database refused to store a dead letter; storing it without its payload, so it cannot be retried"
         );
     }

@@ -16,8 +16,8 @@ use crate::engine::job::{Job, Task};
 use crate::engine::options::Sources;
 use crate::engine::parts::Parts;
 use crate::engine::parts::drain::Drain;
-use crate::engine::parts::rate_limiter::Limit;
-use crate::engine::scheduler::{Batch, Scheduler};
+use crate::engine::planner::Event;
+use crate::engine::scheduler::{Batch, Scheduler, Shares};
 use crate::engine::source::broker::BrokerSource;
 use crate::engine::source::standby::Role;
 use crate::engine::source::store::StoreSource;
@@ -77,6 +77,7 @@ impl<'p> Dispatcher<'p> {
                     workers.push(start_worker(batch));
                 }
                 self.scheduler.delay_isolated(false);
+                self.scheduler.set_shares(Shares::UNLIMITED);
                 while let Some(batch) = self.scheduler.next_started_batch(now) {
                     workers.push(start_worker(batch));
                 }
@@ -84,8 +85,10 @@ impl<'p> Dispatcher<'p> {
             let scheduler = &mut self.scheduler;
             let result = tokio::select! {
                 biased;
-                Some(event) = self.broker.next(is_running) => event.and_then(|event| self.broker.receive(event, scheduler)),
-                Some(event) = self.store.next(is_running) => event.map(|event| self.store.receive(event, scheduler)),
+                Some(event) = self.broker.next(is_running) => {
+                    event.and_then(|event| self.broker.receive(event, &self.store.planner, scheduler))
+                }
+                Some(event) = self.store.next(is_running) => event.and_then(|event| self.store.receive(event, scheduler)),
                 Some(output) = workers.next() => output.map(|output| self.store.finish(output, scheduler)),
                 () = &mut shutdown, if is_running => Ok(()),
                 () = &mut timer, if is_running => Ok(()),
@@ -104,7 +107,7 @@ impl<'p> Dispatcher<'p> {
     fn dispatch(&mut self, now: Instant, has_workers: bool, mut start: impl FnMut(Batch)) -> Instant {
         let parts = self.parts;
         let activity = self.activity();
-        let is_idle = self.scheduler.is_empty() && self.store.is_drained(now);
+        let is_idle = self.scheduler.is_empty() && self.store.is_drained(&self.scheduler, now);
         let status = self.status(activity, has_workers);
         self.has_been_ready |= status.is_ready();
         parts.status.report(status, is_idle, now);
@@ -123,11 +126,13 @@ impl<'p> Dispatcher<'p> {
             start(batch);
         }
         let expects_suspects = is_active && self.broker.expects_suspects(&self.scheduler, now);
-        self.scheduler.delay_isolated(expects_suspects);
         if let Some(drain) = &parts.drain {
             self.report_to(drain, activity == Status::Paused, now);
         }
-        let next_take = self.store.start_take(&mut self.scheduler, is_active, now);
+        let next_take = self.store.plan(&mut self.scheduler, is_active, now);
+        // A job that must run alone first waits for the store to take back the others, which begins in the next call.
+        let was_isolating = self.scheduler.is_isolating();
+        (self.scheduler).delay_isolated(expects_suspects || !was_isolating || self.store.has_leases_in_transit());
         // An operator can pause the group. During a pause:
         // - Broker deliveries stay in memory, because a nack would raise their delivery count and could reorder them.
         // - Messages that came from the store go back to it, where operators can change them.
@@ -150,7 +155,7 @@ impl<'p> Dispatcher<'p> {
             if is_paused && !batch.jobs.iter().any(must_finish) {
                 self.store.release_batch(batch, &mut self.scheduler);
             } else {
-                self.store.offers.record_start(&batch.jobs);
+                self.store.planner.record(Event::Started(&batch.jobs), now);
                 start(batch);
             }
         }
@@ -162,7 +167,8 @@ impl<'p> Dispatcher<'p> {
             parts.acks.flush_soon();
         }
         self.broker.start_fetch(&self.scheduler, is_active);
-        let times = next_take.into_iter().chain(self.scheduler.next_wake());
+        let next_call = (self.scheduler.is_isolating() && !was_isolating).then_some(now);
+        let times = next_take.into_iter().chain(next_call).chain(self.scheduler.next_wake());
         times.fold(now + TICK, Instant::min)
     }
 
@@ -172,8 +178,9 @@ impl<'p> Dispatcher<'p> {
             self.store.poll_now(now);
         }
         let is_at_rest = self.scheduler.is_empty() && !self.store.has_requests();
-        let is_held = (self.parts.backlogs.rates.as_ref()).is_some_and(|rates| rates.has_long_wait(Limit::Consumer));
-        if is_at_rest && (is_paused || is_held || self.store.is_drained(now)) {
+        let rate = self.parts.rates.as_ref().and_then(|rates| rates.allowances().consumer);
+        let is_held = rate.is_some_and(|rate| rate.has_long_wait);
+        if is_at_rest && (is_paused || is_held || self.store.is_drained(&self.scheduler, now)) {
             drain.report_idle(is_paused);
         }
     }

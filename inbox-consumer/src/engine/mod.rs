@@ -2,6 +2,8 @@
 //! does not import any feature module.
 
 // The pipeline, in the order in which a message passes through it.
+pub(crate) mod planner;
+
 pub(crate) mod source;
 
 pub(crate) mod scheduler;
@@ -17,9 +19,9 @@ pub(crate) mod run;
 mod start;
 
 // Shared types and state.
-pub(crate) mod candidate;
 pub(crate) mod counts;
 pub(crate) mod job;
+pub(crate) mod leader_lease;
 pub(crate) mod options;
 pub(crate) mod outage;
 pub(crate) mod parts;

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use crate::broker::DeliveryOrder;
 use crate::engine::extension::{Background, Extension};
-use crate::engine::options::{GroupKind, Options, Sources};
+use crate::engine::options::{GroupKind, Options, Sources, Startup};
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::source::standby::{Election, Role};
 use crate::engine::source::store::listen_loop;
@@ -83,7 +83,9 @@ pub(crate) fn background(parts: &Arc<Parts>, extensions: &[Box<dyn Extension>]) 
         let pinging = Arc::clone(&parts.broker_health).ping_loop(Arc::clone(&parts.broker));
         background.spawn_until_shutdown(pinging.boxed());
     }
-    background.spawn(meter::keep_recording_shards(parts.inboxes()).boxed());
+    if parts.options.startup == Startup::Full {
+        background.spawn(meter::keep_recording_shards(parts.inboxes()).boxed());
+    }
     if meter::IS_ENABLED {
         background.spawn_until_shutdown(blocked_keys::watch_loop(Arc::clone(parts)).boxed());
     }
@@ -110,6 +112,10 @@ pub(crate) fn background(parts: &Arc<Parts>, extensions: &[Box<dyn Extension>]) 
 /// Waits until a shard's store responds and passes all startup checks, then marks the shard as available.
 pub(crate) async fn shard(parts: &Parts, extensions: &[Box<dyn Extension>], shard_index: usize) -> Result<()> {
     let shard @ Shard { inbox, health, .. } = &parts.shards[shard_index];
+    if parts.options.startup == Startup::Resumed {
+        shard.set_started();
+        return Ok(());
+    }
     // Check this first. On an unsafe server, the probe's claim fails with a retryable error, which we would wait out.
     let durability = || with_store_timeout(inbox, require_durability(inbox.store()));
     health.retry(durability).await?;

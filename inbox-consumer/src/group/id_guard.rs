@@ -59,7 +59,7 @@ impl IdGuard {
 
     async fn check_ordered(&self, parts: &Parts, shard: &Shard, ids: &OrderedIds) -> Result<()> {
         let inbox = &shard.inbox;
-        let read = match GroupState::of(inbox).ids().await {
+        let read = match GroupState::of(inbox).read::<IdOrderRow>().await {
             Err(error) if is_refusal(&error) => {
                 let text = format!("ordered ids need the table of checkpoints: {error}");
                 return Err(Error::new(error.kind(), text).with_source(error));
@@ -67,7 +67,7 @@ impl IdGuard {
             read => read?,
         };
         let configured = ids.order();
-        match (read.get()?.order, configured) {
+        match (read.order()?, configured) {
             (stored, configured) if stored == configured => return Ok(()),
             (IdOrder::Ordered { first, end }, _) if configured.first() != Some(first) => {
                 return Err(mismatch_error(inbox, first, end));
@@ -172,7 +172,7 @@ impl Ids {
 
 async fn check_unordered(inbox: &AnyInbox) -> Result<()> {
     let group = inbox.group();
-    let read = match GroupState::of(inbox).ids().await {
+    let read = match GroupState::of(inbox).read::<IdOrderRow>().await {
         Err(error) if error.kind() == ErrorKind::Denied => {
             tracing::warn!(
                 code = "ordered_ids_setting_unreadable",
@@ -189,7 +189,7 @@ async fn check_unordered(inbox: &AnyInbox) -> Result<()> {
         Err(error) if is_refusal(&error) => return Ok(()),
         read => read?,
     };
-    match read.get()?.order {
+    match read.order()? {
         IdOrder::Unordered => Ok(()),
         IdOrder::Switching { .. } => {
             tracing::warn!(
@@ -214,7 +214,7 @@ async fn check_unordered(inbox: &AnyInbox) -> Result<()> {
 /// already assigned their ids.
 async fn check_relay(inbox: &AnyInbox, configured: IdOrder) -> Result<()> {
     let group = inbox.group();
-    let read = match GroupState::of(inbox).ids().await {
+    let read = match GroupState::of(inbox).read::<IdOrderRow>().await {
         Err(error) if is_refusal(&error) => {
             if configured != IdOrder::Unordered {
                 tracing::warn!(
@@ -229,7 +229,7 @@ async fn check_relay(inbox: &AnyInbox, configured: IdOrder) -> Result<()> {
         }
         read => read?,
     };
-    let stored = read.get()?.order;
+    let stored = read.order()?;
     if stored == configured {
         return Ok(());
     }
@@ -255,8 +255,8 @@ async fn unordered_history(parts: &Parts, shard: &Shard) -> Result<GroupHistory>
     let history = GroupHistory::load(&shard.inbox, Retention::of(&parts.options, shard).as_ref()).await?;
     // Read the stored id format again. A process with ordered ids may have started since our caller read it, and we
     // must not mistake that process's records for unordered ones.
-    let read = GroupState::of(&shard.inbox).ids().await?;
-    if read.get()?.order != IdOrder::Unordered {
+    let read = GroupState::of(&shard.inbox).read::<IdOrderRow>().await?;
+    if read.order()? != IdOrder::Unordered {
         return Err(conflict_error());
     }
     Ok(history)
@@ -300,7 +300,7 @@ fn check_switch_age(
     first: u64,
     retention: Option<&Retention<'_>>,
 ) -> Result<()> {
-    let since = read.get()?.since;
+    let since = read.stored_at()?;
     let age = read.now().duration_since(since).unwrap_or_default();
     let retention = retention
         .map(Retention::duration)
@@ -360,7 +360,7 @@ async fn check_pending_messages(inbox: &AnyInbox, ids: &OrderedIds, end: u64) ->
 }
 
 async fn store_order(inbox: &AnyInbox, read: &Rows<IdOrderRow>, order: IdOrder) -> Result<()> {
-    let is_written = GroupState::of(inbox).set_ids(read, order).await?;
+    let is_written = GroupState::of(inbox).set_id_order(read, order).await?;
     if is_written { Ok(()) } else { Err(conflict_error()) }
 }
 

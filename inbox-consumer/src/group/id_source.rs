@@ -46,13 +46,13 @@ impl IdSourceCheck {
         })
     }
 
-    fn subscription(&self) -> &str {
-        self.subscription.as_deref().unwrap_or_default()
+    fn key(&self) -> String {
+        IdSourceRow::key(self.subscription.as_deref().unwrap_or_default())
     }
 
     /// Fails if the consumer must not start. Returns the stored row if that row needs an update.
     pub(super) async fn compare(&self, parts: &Parts, inbox: &AnyInbox) -> Result<Option<Rows<IdSourceRow>>> {
-        let read = match GroupState::of(inbox).id_source(self.subscription()).await {
+        let read = match GroupState::of(inbox).read_key::<IdSourceRow>(&self.key()).await {
             Err(error) if is_refusal(&error) => return Ok(None),
             read => read?,
         };
@@ -84,7 +84,9 @@ impl IdSourceCheck {
         for shard in &parts.shards {
             if may_remember_deliveries(parts, shard).await? {
                 // Read the row last. A consumer with our source may have just stored it, and written those records.
-                let read = GroupState::of(&shard.inbox).id_source(self.subscription()).await?;
+                let read = GroupState::of(&shard.inbox)
+                    .read_key::<IdSourceRow>(&self.key())
+                    .await?;
                 if !read.get()?.is_some_and(|row| self.may_follow(&row.locations)) {
                     return Ok(true);
                 }
@@ -116,7 +118,7 @@ impl IdSourceCheck {
             return Ok(());
         };
         let state = GroupState::of(inbox);
-        match state.set_id_source(&read, self.subscription(), &self.configured).await {
+        match state.write(&read, Some(&self.configured)).await {
             Ok(true) => Ok(()),
             Ok(false) => Err(Error::new(
                 ErrorKind::Conflict,

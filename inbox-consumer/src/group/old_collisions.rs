@@ -48,8 +48,8 @@ impl Extension for CollisionLookups {
 async fn lookups(Shard { inbox, .. }: &Shard, retention: Option<&Retention<'_>>) -> Result<Lookups> {
     let state = GroupState::of(inbox);
     let (old_collisions, now) = loop {
-        let read = state.old_collisions().await?;
-        if let Some(stored) = read.get() {
+        let read = state.read::<OldCollisions>().await?;
+        if let Some(stored) = read.get()? {
             break (stored, read.now());
         }
         // An unknown history only costs lookups, whereas retrying a search that keeps failing would prevent the start.
@@ -57,7 +57,7 @@ async fn lookups(Shard { inbox, .. }: &Shard, retention: Option<&Retention<'_>>)
             Ok(Ok(GroupHistory::New)) => OldCollisions::None,
             _ => OldCollisions::Before(read.now()),
         };
-        if state.set_old_collisions(&read, found).await? {
+        if state.write(&read, Some(&found)).await? {
             break (found, read.now());
         }
     };

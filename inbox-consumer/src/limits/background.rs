@@ -11,7 +11,7 @@ use async_trait::async_trait;
 use futures_util::future::{join, join_all};
 use inbox_core::Result;
 use inbox_core::for_consumers::meter;
-use inbox_core::for_consumers::state::GroupState;
+use inbox_core::for_consumers::state::{GroupState, LimitRow};
 use tokio::time::sleep;
 
 use super::RateLimits;
@@ -89,7 +89,7 @@ async fn sync_loop(home: &Home, limits: &[&RateLimit], is_working: &(impl Fn(usi
             continue;
         };
         let inbox = &home.shards[shard_index];
-        if let Ok(read) = GroupState::of(inbox).limits().await {
+        if let Ok(read) = GroupState::of(inbox).read::<LimitRow>().await {
             let mut max_hold = Duration::ZERO;
             for (limit, reported) in limits.iter().zip(&mut reported) {
                 limit.sync_next_acquire(limit.bucket.time_until_available(&read)).await;
@@ -136,7 +136,7 @@ async fn sweep_loop(
         if !is_available(shard_index) {
             continue;
         }
-        let read = match GroupState::of(inbox).limits().await {
+        let read = match GroupState::of(inbox).read::<LimitRow>().await {
             Ok(read) => read,
             Err(error) if error.is_retryable() => continue,
             // The table or privilege is missing. Poll rarely, because each failed query adds an error to the database
@@ -152,7 +152,7 @@ async fn sweep_loop(
             // If the row records a pause from `Error::hold_back` that has not ended, keep the row. The pause then still
             // applies if a later deployment restores the limit.
             if is_removed && state.hold(read.now()).is_none() {
-                let _ = GroupState::of(inbox).set_limit(&read, id, None).await;
+                let _ = GroupState::of(inbox).write(&read.with_key(id), None).await;
             }
         }
     }

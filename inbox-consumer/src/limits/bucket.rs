@@ -70,7 +70,7 @@ impl SharedBucket {
     }
 
     pub(super) async fn acquire(&self, inbox: &AnyInbox, runs: u32) -> Result<AcquireResult> {
-        let read = GroupState::of(inbox).limit(&self.id).await?;
+        let read = GroupState::of(inbox).read_key::<LimitRow>(&self.id).await?;
         let (mut state, now) = (self.state(&read), micros(read.now()));
         let available_at = self.available_at(&state, now);
         if now < available_at {
@@ -90,7 +90,7 @@ impl SharedBucket {
     /// shared row. Does nothing if the row already has a pause that ends later.
     pub(super) async fn hold(&self, inbox: &AnyInbox, delay: Duration, reason: &str) -> Result<()> {
         for _ in 0..MAX_HOLD_ATTEMPTS {
-            let read = GroupState::of(inbox).limit(&self.id).await?;
+            let read = GroupState::of(inbox).read_key::<LimitRow>(&self.id).await?;
             let mut state = self.state(&read);
             let until = micros(read.now()).saturating_add(duration_to_micros(delay));
             if until <= state.held_until {
@@ -125,7 +125,7 @@ impl SharedBucket {
     }
 
     pub(super) fn state(&self, read: &Rows<LimitRow>) -> LimitRow {
-        read.get(&self.id)
+        read.limit(&self.id)
     }
 
     fn available_at(&self, state: &LimitRow, now: i64) -> i64 {
@@ -151,7 +151,9 @@ impl SharedBucket {
         if state.hold(read.now()).is_none() {
             state.held_for.clear();
         }
-        GroupState::of(inbox).set_limit(read, &self.id, Some(&state)).await
+        GroupState::of(inbox)
+            .write(&read.with_key(&self.id), Some(&state))
+            .await
     }
 }
 

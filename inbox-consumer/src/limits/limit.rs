@@ -4,7 +4,7 @@
 //! that gets no permit waits in one of two places:
 //!
 //! - For a short wait, the message stays in memory, and we *reserve* a start time for it.
-//! - For a long wait, the message goes to its route's [backlog](crate::engine::parts::backlogs) in the store.
+//! - For a long wait, the message goes to its route's [backlog](crate::engine::options::policy::LimitedRoute) in the store.
 
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 //!
 //! A message throttled by the consumer-wide limit waits in memory, which makes the consumer stop fetching. A message
 //! throttled by a route's limit must not block other routes, so it waits in memory only briefly, and otherwise in the
-//! store's [backlog](crate::engine::parts::backlogs).
+//! store's [backlog](crate::engine::options::policy::LimitedRoute).
 
 mod background;
 mod bucket;
@@ -22,7 +22,8 @@ use crate::engine::job::Job;
 use crate::engine::job::decision::{Decision, Requeue};
 use crate::engine::options::policy::Policy;
 use crate::engine::options::{Options, StepMode, TimeSource, Until};
-use crate::engine::parts::rate_limiter::{Limit, RateLimiter};
+use crate::engine::parts::rate_limiter::RateLimiter;
+use crate::engine::planner::{Allowance, Rates};
 use crate::engine::store::AnyInbox;
 use crate::group::home::Home;
 use crate::stored_texts::CONSUMER_SCOPE;
@@ -81,13 +82,6 @@ impl RateLimits {
         self.route_limits.iter().chain(&self.consumer_limit)
     }
 
-    fn get(&self, limit: Limit) -> Option<&RateLimit> {
-        match limit {
-            Limit::Consumer => self.consumer_limit.as_ref(),
-            Limit::Route(index) => self.route_limits.get(index),
-        }
-    }
-
     fn route_limit(&self, policy: Option<&Policy>) -> Option<&RateLimit> {
         self.route_limits.get(policy?.rate_limit?)
     }
@@ -96,7 +90,7 @@ impl RateLimits {
     /// the job should wait so that it does not block other routes.
     async fn check_route_limit(&self, limit: &RateLimit, job: &Job) -> Option<Decision> {
         let wait = match self.home.shards[0].store().pending() {
-            Some(_) => limit.check(self.inbox(), job.ticket.is_from_backlog).await?,
+            Some(_) => limit.check(self.inbox(), job.class.is_from_backlog).await?,
             None => Wait::InProcess(limit.check_in_process(self.inbox()).await?),
         };
         Some(match wait {
@@ -160,12 +154,15 @@ impl RateLimiter for RateLimits {
         true
     }
 
-    fn runs_soon(&self, limit: Limit) -> usize {
-        self.get(limit).map_or(usize::MAX, RateLimit::runs_soon)
-    }
-
-    fn has_long_wait(&self, limit: Limit) -> bool {
-        self.get(limit).is_some_and(RateLimit::has_long_wait)
+    fn allowances(&self) -> Rates {
+        let allowance = |limit: &RateLimit| Allowance {
+            runs_soon: limit.runs_soon(),
+            has_long_wait: limit.has_long_wait(),
+        };
+        Rates {
+            consumer: self.consumer_limit.as_ref().map(allowance),
+            routes: self.route_limits.iter().map(allowance).collect(),
+        }
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use inbox_core::{Error, ErrorKind, Pending, PendingCounts, PendingState, Result, ScanPage, Scanned, Transactions};
 use tokio::time::{Instant, sleep};
 
-use crate::engine::parts::missing_destinations::{MAX_BACKOFF, is_in_lane};
+use crate::engine::planner::missing_destinations::{MAX_BACKOFF, is_in_lane};
 use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
 
 const PAGE_SIZE: u32 = 500;

@@ -112,7 +112,7 @@ impl<S: Transactions> Outbox<S> {
     }
 
     /// Creates a *follow-up*: a message that results from `cause` and continues its trace. Give it a
-    /// [subject](NewMessage::subject).
+    /// [subject](NewMessage::subject), or pass an empty payload and call [`NewMessage::with_typed`].
     ///
     /// The id is derived from the outbox's group, the id of `cause`, and `name`. **Give each follow-up of one cause its
     /// own name**, such as `invoice` or `item-3`, also across consumer groups that share the outbox. If two different
@@ -155,7 +155,7 @@ impl<S: Transactions> Outbox<S> {
     ///
     /// # Errors
     ///
-    /// - [`ErrorKind::InvalidInput`] if the message has no subject.
+    /// - [`ErrorKind::InvalidInput`] if the message has no subject, or a [generated id](NewMessage::job).
     /// - [`ErrorKind::PayloadMismatch`] if the id belongs to a different message, unless this one has
     ///   [`first_wins`](NewMessage::first_wins) set or repeats a [follow-up](Self::follow_up_as). `tx` is then
     ///   unchanged and still usable.
@@ -256,6 +256,11 @@ impl<S: Transactions> Outbox<S> {
 
     /// Validates an outgoing message, and sets the id string and the headers that the relay will publish with it.
     fn prepare(&self, mut outgoing: NewMessage) -> Result<NewMessage> {
+        if outgoing.has_generated_id() {
+            let text = "cannot send a message with a generated id, because receivers would not recognize the event if \
+                        it is sent again; give it a stable id with `NewMessage::typed` or `Outbox::follow_up_as`";
+            return Err(Error::new(ErrorKind::InvalidInput, text));
+        }
         let message = &mut outgoing.message;
         if message.subject.trim().is_empty() {
             let text = "cannot send a message without a subject; set its subject, topic or routing key with `subject`";

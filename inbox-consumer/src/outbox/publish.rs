@@ -4,7 +4,7 @@
 //! does not block the worker or other destinations. Its messages stay leased meanwhile, so the store hands out no later
 //! message with the same ordering key.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +13,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use inbox_core::for_consumers::meter;
+use inbox_core::store::internal::LogThrottle;
 use inbox_core::{BoxError, Error, ErrorKind, Message, PendingMessage, Result};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
@@ -25,12 +26,12 @@ use super::settle::Outcomes;
 use crate::broker::publisher::Publisher;
 use crate::broker::{SUBJECT_HEADER, follow_up_mark};
 use crate::engine::job::Job;
-use crate::engine::outage::LogThrottle;
 use crate::engine::parts::Parts;
-use crate::engine::parts::missing_destinations::is_in_lane;
+use crate::engine::planner::DueTimes;
+use crate::engine::planner::missing_destinations::is_in_lane;
 use crate::engine::scheduler::{Batch, FinishedBatch, KeyPosition, Load};
+use crate::engine::worker::WorkerOutput;
 use crate::engine::worker::guard::guarded;
-use crate::engine::worker::{DueTimes, WorkerOutput};
 use crate::group::outbox_mark;
 
 /// Limits the memory held by [detached](self) publish calls. Together, those calls may hold about this many full
@@ -148,6 +149,7 @@ impl Sender {
         finished.unsettled = state.unsettled;
         let mut output = WorkerOutput {
             moved: Vec::new(),
+            stored_lanes: BTreeSet::new(),
             finished,
             due_times: state.outcomes.settle(&self.parts, &self.destinations).await?,
             follow_up: None,

@@ -43,9 +43,6 @@ impl<P: Publisher, S: Transactions> Relay<P, S> {
             .concurrency(2)
             .prefetch_bytes(16 << 20);
         consumer.options.group = GroupKind::Outbox(follow_ups);
-        // A consumer watches the messages that a crashed process held, in case their handler caused the
-        // crash. A relay runs no handlers, so turn that off.
-        consumer.options.counts_crashes = false;
         Self { publisher, consumer }
     }
 

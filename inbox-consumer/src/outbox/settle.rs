@@ -12,9 +12,10 @@ use super::destinations::Destinations;
 use crate::engine::job::Job;
 use crate::engine::job::decision::{Decision, Done};
 use crate::engine::parts::Parts;
-use crate::engine::parts::missing_destinations::lane_of;
+use crate::engine::planner::DueTimes;
+use crate::engine::planner::missing_destinations::lane_of;
 use crate::engine::source::store;
-use crate::engine::worker::{DueTimes, ResultCollector};
+use crate::engine::worker::ResultCollector;
 
 /// After a batch gets no response from the broker, the relay holds off dequeuing for this long. That gives other
 /// relays, which may be able to reach the broker, time to poll for the postponed messages.
@@ -83,7 +84,7 @@ impl Outcomes {
             let delay = destinations.lock().delay(self.postponed.len(), Instant::now());
             due_times.due.push(delay);
             for (job, reason) in &self.postponed {
-                updates.push(postponement(job, &Lane::of(job.pending.priority()), delay, reason));
+                updates.push(postponement(job, &job.fresh_lane(), delay, reason));
             }
         }
         for (job, lane, reason) in &self.without_destination {

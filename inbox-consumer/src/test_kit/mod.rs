@@ -20,7 +20,7 @@ use crate::broker::memory::MemoryBroker;
 use crate::broker::publisher::Publisher;
 use crate::consumer::Consumer;
 use crate::engine::counts::ConsumerCounts;
-use crate::engine::options::{TimeSource, WaitMode, YEAR};
+use crate::engine::options::{Startup, TimeSource, WaitMode, YEAR};
 use crate::engine::status::{LiveStatus, Status};
 use crate::handler::Handler;
 use crate::handler::erased::{self, Workers};
@@ -145,12 +145,16 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
     /// if the broker had set it. To order by that key, as a consumer of Kafka does, [configure](Self::consumer)
     /// [`Consumer::in_order_of_keys`].
     ///
+    /// Like a broker's messages, these have normal priority and no tenant. To test a job that has either, enqueue it,
+    /// and then deliver nothing.
+    ///
     /// If you drop the future, unprocessed messages may remain in the store.
     ///
     /// # Errors
     ///
     /// Returns the errors of [`Consumer::run_parallel`]. Returns [`ErrorKind::InvalidInput`] if a message has a delay, if the
-    /// group is paused, or if the work does not end: after 1,000 skipped delays, or 1,000 runs of one message.
+    /// group is paused when the call begins, or if the work does not end: after 1,000 skipped delays, or 1,000 runs of
+    /// one message.
     pub async fn deliver(&self, messages: impl IntoIterator<Item = NewMessage>) -> Result<Delivered> {
         self.work(messages.into_iter().collect(), None).await
     }
@@ -210,16 +214,27 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
         let (mut delivered, mut timeline) = (Delivered::default(), self.timeline.lock().await);
         let (started, schedules) = (timeline.now(), self.schedules()?);
         let horizon = time.map_or(Horizon::UntilIdle, |time| Horizon::Until(started + time));
-        let (mut arriving, mut skips) = (&messages[..], 0);
+        let (mut arriving, mut startup, mut skips) = (&messages[..], Startup::Full, 0);
         loop {
-            let counts = self.consume(arriving, &runs, timeline.ages(inbox.group())).await?;
+            let counts = self
+                .consume(arriving, startup, &runs, timeline.ages(inbox.group()))
+                .await?;
             delivered.processed += counts.processed;
             delivered.failed += counts.failed;
             delivered.handled_failures += counts.handled_failures;
-            delivered.sent.extend(relay(&outbox).await?);
-            arriving = &[];
+            (arriving, startup) = (&[], Startup::Resumed);
+            // A handler can write to any of our groups, also through a trigger, so we must read them after each run.
+            let mut outgoing = scan(&unsent).await?;
+            if outgoing
+                .iter()
+                .any(|stored| stored.pending.state == PendingState::Waiting)
+            {
+                delivered.sent.extend(relay(&outbox).await?);
+                outgoing = scan(&unsent).await?;
+            }
+            let inboxes = [(&inbox, scan(&inbox).await?), (&unsent, outgoing)];
             let before = timeline.now();
-            if !timeline.skip(&[&inbox, &unsent], &schedules, horizon).await? {
+            if !timeline.skip(inboxes, &schedules, horizon).await? {
                 break;
             }
             skips = if time.is_some() && before < timeline.now() {
@@ -234,10 +249,15 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
             }
         }
         if self.is_hostile && !messages.is_empty() {
-            self.consume(&messages, &runs, timeline.ages(inbox.group())).await?;
+            self.consume(&messages, Startup::Full, &runs, timeline.ages(inbox.group()))
+                .await?;
         }
         delivered.skipped = timeline.now().saturating_sub(started);
-        for dead in scan(&inbox, inbox.group(), PendingState::Dead).await? {
+        let stored = scan(&inbox).await?;
+        for dead in stored
+            .iter()
+            .filter(|stored| stored.pending.state == PendingState::Dead)
+        {
             if let Some(store) = self.inbox.store().pending() {
                 delivered
                     .dead_letters
@@ -253,7 +273,13 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
     }
 
     /// Runs a consumer until nothing is due.
-    async fn consume(&self, messages: &[NewMessage], runs: &Arc<RunTracker>, ages: Ages) -> Result<ConsumerCounts> {
+    async fn consume(
+        &self,
+        messages: &[NewMessage],
+        startup: Startup,
+        runs: &Arc<RunTracker>,
+        ages: Ages,
+    ) -> Result<ConsumerCounts> {
         let broker = MemoryBroker::new();
         for NewMessage {
             message, ordering_key, ..
@@ -272,7 +298,7 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
             .batch(1)
             .concurrency(1)
             .backoff(Duration::ZERO, Duration::ZERO);
-        consumer.options.max_retry_delay = Duration::ZERO;
+        (consumer.options.max_retry_delay, consumer.options.startup) = (Duration::ZERO, startup);
         (consumer.options.wait_mode, consumer.options.time) = (WaitMode::Immediate, TimeSource::Manual);
         let (status, observed) = (consumer.status(), Arc::clone(runs));
         let is_done = move || observed.exceeds_limit() || (broker.unacknowledged() == 0 && status.is_idle());
@@ -308,10 +334,6 @@ impl<S, H> fmt::Debug for TestKit<S, H> {
 
 /// Runs a relay until nothing is due, and returns what it has published.
 async fn relay<S: Transactions>(outbox: &Outbox<S>) -> Result<Vec<Message>> {
-    let unsent = for_consumers::erase(outbox.inbox());
-    if scan(&unsent, unsent.group(), PendingState::Waiting).await?.is_empty() {
-        return Ok(Vec::new());
-    }
     let recorder = Arc::new(Recorder::default());
     // Publish one message at a time, so that the recorded order matches the order in the store.
     let mut relay = outbox.relay(Arc::clone(&recorder)).batch(1).concurrency(1);

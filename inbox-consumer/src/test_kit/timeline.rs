@@ -19,6 +19,9 @@ use crate::timers::{EvaluationContext, RunRequest, Slots};
 
 const PAGE_SIZE: u32 = 1_000;
 
+/// A scan returns timers of up to this size with their content, which saves a read for each.
+const SMALL_TIMER_BYTES: u32 = 16 * 1024;
+
 const SAME_TIME_TOLERANCE: Duration = Duration::from_millis(500);
 
 /// How far the virtual clock may advance.
@@ -72,8 +75,8 @@ enum Waiting {
     Message(Key),
     /// The index of the timer's inbox, and the timer's row.
     Timer(usize, Box<PendingMessage>),
-    /// An index into the list of schedules.
-    Schedule(usize),
+    /// An index into the list of schedules, and the schedule's row if it had one.
+    Schedule(usize, Option<Box<PendingMessage>>),
 }
 
 impl Waiting {
@@ -82,7 +85,7 @@ impl Waiting {
     fn time(&self) -> Option<SystemTime> {
         match self {
             Self::Timer(_, row) => row.message.published_at,
-            Self::Message(_) | Self::Schedule(_) => None,
+            Self::Message(_) | Self::Schedule(..) => None,
         }
     }
 }
@@ -104,31 +107,40 @@ impl Timeline {
     /// Advances the clock to the next delayed message, timer or schedule, and triggers it. Returns `false` if nothing
     /// is due within `horizon`.
     ///
-    /// Call this only while no consumer is running. `schedules` are the schedules of `inboxes[0]`.
+    /// Call this only while no consumer is running. Each inbox comes with a current [`scan`] of its group. `schedules`
+    /// are the schedules of the first inbox.
     ///
     /// The future is boxed, because an `async fn` would be recompiled in every application's tests.
     pub(super) fn skip<'a>(
         &'a mut self,
-        inboxes: &'a [&AnyInbox],
+        inboxes: [(&'a AnyInbox, Vec<Scanned>); 2],
         schedules: &'a [Schedule],
         horizon: Horizon,
     ) -> BoxFuture<'a, Result<bool>> {
         Box::pin(self.skip_to_next(inboxes, schedules, horizon))
     }
 
-    async fn skip_to_next(&mut self, inboxes: &[&AnyInbox], schedules: &[Schedule], horizon: Horizon) -> Result<bool> {
-        let slots_for = |(index, inbox)| Slots::of(inbox, if index == 0 { schedules } else { &[] });
-        let slots: Vec<Option<Slots>> = inboxes.iter().copied().enumerate().map(slots_for).collect();
+    async fn skip_to_next(
+        &mut self,
+        inboxes: [(&AnyInbox, Vec<Scanned>); 2],
+        schedules: &[Schedule],
+        horizon: Horizon,
+    ) -> Result<bool> {
+        let store = inboxes[0].0.store().pending();
+        let slots = [Slots::of(inboxes[0].0, schedules), Slots::of(inboxes[1].0, &[])];
         let mut waiting = Vec::new();
-        if let Some(slots) = &slots[0] {
-            waiting.extend(self.schedules(slots, schedules, horizon).await?);
-        }
-        for (index, inbox) in inboxes.iter().enumerate() {
-            waiting.extend(self.messages(inbox).await?);
-            if let Some(slots) = &slots[index] {
-                let timers = self.timers(inbox, slots).await?.into_iter();
-                waiting.extend(timers.map(|(due, row)| (due, Waiting::Timer(index, Box::new(row)))));
+        for (index, (inbox, messages)) in inboxes.into_iter().enumerate() {
+            let Some(slots) = &slots[index] else {
+                waiting.extend(self.messages(messages));
+                continue;
+            };
+            let rows = self.slot_rows(inbox, slots).await?;
+            if index == 0 {
+                waiting.extend(self.schedules(inbox, slots, schedules, &rows, horizon).await?);
             }
+            waiting.extend(self.messages(messages));
+            let timers = self.timers(slots, rows).await?.into_iter();
+            waiting.extend(timers.map(|(due, row)| (due, Waiting::Timer(index, Box::new(row)))));
         }
         let present = self.time();
         waiting.sort_by_key(|(due, waiting)| {
@@ -148,7 +160,7 @@ impl Timeline {
         let Some(next) = next else { return Ok(false) };
         self.now = self.now.max(next);
         for (due, waiting) in waiting {
-            match (waiting, inboxes[0].store().pending()) {
+            match (waiting, store) {
                 // Messages that were enqueued together with the same delay get slightly different due times. The
                 // tolerance makes them all due at once.
                 (Waiting::Message(key), Some(store)) if due < self.now + SAME_TIME_TOLERANCE => {
@@ -159,11 +171,17 @@ impl Timeline {
                         self.fire(slots, *row).await?;
                     }
                 }
-                (Waiting::Schedule(index), _) if due <= self.now => {
+                (Waiting::Schedule(index, row), _) if due <= self.now => {
                     if let Some(slots) = &slots[0] {
-                        slots
-                            .evaluate(&schedules[index], self.evaluation_context(false), None)
-                            .await?;
+                        let (schedule, context) = (&schedules[index], self.evaluation_context(false));
+                        // The row is outdated if we have registered the schedule since we read it.
+                        if slots
+                            .evaluate_row(schedule, row.as_deref(), context, None)
+                            .await?
+                            .is_none()
+                        {
+                            slots.evaluate(schedule, context, None).await?;
+                        }
                     }
                 }
                 _ => {}
@@ -175,20 +193,27 @@ impl Timeline {
     /// Registers the schedules in the store without enqueuing runs, and returns their virtual due times.
     async fn schedules(
         &self,
+        inbox: &AnyInbox,
         slots: &Slots<'_>,
         schedules: &[Schedule],
+        rows: &[PendingMessage],
         horizon: Horizon,
     ) -> Result<Vec<(Duration, Waiting)>> {
         let mut waiting = Vec::new();
         for (index, schedule) in schedules.iter().enumerate() {
-            let due = match slots.evaluate(schedule, self.evaluation_context(true), None).await? {
+            let key = Slot::of_schedule(inbox.group(), schedule.name())?;
+            let row = rows.iter().find(|row| row.message.id == key.id());
+            let due = match slots
+                .evaluate_row(schedule, row, self.evaluation_context(true), None)
+                .await?
+            {
                 Some(evaluation) if evaluation.has_request => self.now,
                 Some(evaluation) if horizon != Horizon::UntilIdle => {
                     between(self.start.unwrap_or_else(SystemTime::now), evaluation.due)
                 }
                 _ => continue,
             };
-            waiting.push((due, Waiting::Schedule(index)));
+            waiting.push((due, Waiting::Schedule(index, row.cloned().map(Box::new))));
         }
         Ok(waiting)
     }
@@ -196,7 +221,10 @@ impl Timeline {
     /// Returns the context for evaluating a schedule at the virtual time. With `is_paused`, the evaluation enqueues no
     /// runs.
     fn evaluation_context(&self, is_paused: bool) -> EvaluationContext {
-        EvaluationContext::new(self.time(), is_paused)
+        EvaluationContext {
+            tracks_lateness: false,
+            ..EvaluationContext::new(self.time(), is_paused)
+        }
     }
 
     fn time(&self) -> SystemTime {
@@ -205,14 +233,13 @@ impl Timeline {
 
     /// Returns each waiting message and its virtual due time. Omits a message that is queued behind an earlier message
     /// with the same ordering key.
-    async fn messages(&mut self, inbox: &AnyInbox) -> Result<Vec<(Duration, Waiting)>> {
-        let mut queued = scan(inbox, inbox.group(), PendingState::Waiting).await?;
-        let dead = scan(inbox, inbox.group(), PendingState::Dead).await?;
+    fn messages(&mut self, mut queued: Vec<Scanned>) -> Vec<(Duration, Waiting)> {
+        queued.retain(|stored| matches!(stored.pending.state, PendingState::Waiting | PendingState::Dead));
         let arrivals = Arc::make_mut(&mut self.arrivals);
-        for stored in queued.iter().chain(&dead) {
+        for stored in &queued {
             arrivals.entry(stored.pending.key()).or_insert(self.now);
         }
-        queued.extend(dead.into_iter().filter(|dead| dead.pending.blocks_key));
+        queued.retain(|stored| stored.pending.state == PendingState::Waiting || stored.pending.blocks_key);
         queued.sort_by_key(|queued| (queued.position, queued.pending.created_at));
         let (mut heads, mut keys) = (Vec::new(), HashSet::new());
         for Scanned { pending, .. } in queued {
@@ -223,22 +250,19 @@ impl Timeline {
             let due = self.remember(&pending, self.now + between(SystemTime::now(), available_at));
             heads.extend(is_first.then(|| (due, Waiting::Message(pending.key()))));
         }
-        Ok(heads)
+        heads
     }
 
     /// Returns the rows of unfired timers with their virtual due times. Also deletes the rows of fired timers whose
     /// messages have been processed.
-    async fn timers(&mut self, inbox: &AnyInbox, slots: &Slots<'_>) -> Result<Vec<(Duration, PendingMessage)>> {
+    async fn timers(
+        &mut self,
+        slots: &Slots<'_>,
+        rows: Vec<PendingMessage>,
+    ) -> Result<Vec<(Duration, PendingMessage)>> {
         let mut timers = Vec::new();
-        let Some(store) = inbox.store().pending() else {
-            return Ok(timers);
-        };
-        self.coalesce_requests(inbox, slots).await?;
         let start = self.start.unwrap_or_else(SystemTime::now);
-        for listed in scan(inbox, &slots.group, PendingState::Waiting).await? {
-            let Some(row) = store.find_pending(&listed.pending.key()).await? else {
-                continue;
-            };
+        for row in rows.into_iter().filter(|row| row.state == PendingState::Waiting) {
             let slot = Slot::read(&row)?;
             let due = match &slot.content {
                 Content::Fired { .. } => {
@@ -257,24 +281,24 @@ impl Timeline {
         Ok(timers)
     }
 
-    /// Merges the stored `Inbox::request_run` requests into one timer per job. Treats each request as made at the
-    /// current virtual time.
-    async fn coalesce_requests(&self, inbox: &AnyInbox, slots: &Slots<'_>) -> Result<()> {
-        let Some(store) = inbox.store().pending() else {
-            return Ok(());
-        };
+    /// Returns the rows of timers and schedules, after merging the stored `Inbox::request_run` requests into one timer
+    /// per job. Treats each request as made at the current virtual time.
+    async fn slot_rows(&self, inbox: &AnyInbox, slots: &Slots<'_>) -> Result<Vec<PendingMessage>> {
+        let rows = read_whole(inbox, &slots.group).await?;
         // The virtual time includes the real time. Requests with equal delays must still get equal due times.
-        let now = self.time();
-        for listed in scan(inbox, &slots.group, PendingState::Waiting).await? {
-            let Some(mut row) = store.find_pending(&listed.pending.key()).await? else {
-                continue;
-            };
+        let (now, mut has_requests) = (self.time(), false);
+        for mut row in rows.iter().filter(|row| row.state == PendingState::Waiting).cloned() {
             row.created_at = now;
             if let Some(request) = RunRequest::of(&row) {
                 slots.coalesce(&[request], now).await?;
+                has_requests = true;
             }
         }
-        Ok(())
+        if has_requests {
+            read_whole(inbox, &slots.group).await
+        } else {
+            Ok(rows)
+        }
     }
 
     /// Fires a timer at the current virtual time.
@@ -299,16 +323,31 @@ fn between(start: SystemTime, end: SystemTime) -> Duration {
     end.duration_since(start).unwrap_or_default()
 }
 
-/// Returns the messages of a group in one state, without their content.
-pub(super) async fn scan(inbox: &AnyInbox, group: &ConsumerGroup, state: PendingState) -> Result<Vec<Scanned>> {
+/// Returns the messages of the inbox's group in all states, without their content.
+pub(super) async fn scan(inbox: &AnyInbox) -> Result<Vec<Scanned>> {
+    scan_group(inbox, inbox.group(), 0).await
+}
+
+/// Returns the messages of a group in all states, with their content.
+async fn read_whole(inbox: &AnyInbox, group: &ConsumerGroup) -> Result<Vec<PendingMessage>> {
+    let mut rows = Vec::new();
+    for Scanned { pending, is_whole, .. } in scan_group(inbox, group, SMALL_TIMER_BYTES).await? {
+        match inbox.store().pending() {
+            Some(store) if !is_whole => rows.extend(store.find_pending(&pending.key()).await?),
+            _ => rows.push(pending),
+        }
+    }
+    Ok(rows)
+}
+
+async fn scan_group(inbox: &AnyInbox, group: &ConsumerGroup, whole_below: u32) -> Result<Vec<Scanned>> {
     let mut all = Vec::new();
     let Some(store) = inbox.store().pending() else {
         return Ok(all);
     };
     loop {
-        let page = store
-            .scan_pending(group, ScanPage::new(Some(state), all.last(), PAGE_SIZE))
-            .await?;
+        let request = ScanPage::new(None, all.last(), PAGE_SIZE).whole_below(whole_below);
+        let page = store.scan_pending(group, request).await?;
         let is_last = page.len() < PAGE_SIZE as usize;
         all.extend(page);
         if is_last {

@@ -1,5 +1,5 @@
-//! Fires due timers in batches. The [leader](super::leadership) dequeues the timer rows that are due first, and fires
-//! them in due-time order.
+//! Fires due timers in batches. The [leader](crate::engine::leader_lease) dequeues the timer rows that are due first,
+//! and fires them in due-time order.
 
 use std::slice;
 use std::time::{Duration, SystemTime};
@@ -17,7 +17,7 @@ use super::slots::{CommitResult, Slots};
 use crate::engine::store::with_store_timeout;
 use crate::timers::schedule::Times;
 
-/// How long dequeued timers stay leased to the [leader](super::leadership).
+/// How long dequeued timers stay leased to the [leader](crate::engine::leader_lease).
 ///
 /// This must be shorter than the lease on the leader role. If the leader crashes, its dequeued timers are then
 /// available again by the time a new leader takes over, so later timers do not overtake them.

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use super::evaluate::EvaluationContext;
 use super::slots::Slots;
+use crate::engine::leader_lease::end_lease;
 use crate::engine::parts::Shard;
 use crate::engine::store::with_store_timeout;
 
@@ -95,7 +96,7 @@ async fn time_from_lease(slots: &Slots<'_>) -> Result<SystemTime> {
         return Err(failed());
     };
     let leased = with_store_timeout(slots.inbox, slots.store.find_pending(&key)).await?;
-    slots.end_lease(&key, lease.token).await?;
+    end_lease(slots.inbox, slots.store, &key, lease.token).await?;
     let end = leased.and_then(|leased| leased.available_at).ok_or_else(failed)?;
     Ok(end - LEASE)
 }

@@ -19,8 +19,8 @@ use crate::engine::store::{AnyTx, begin_own, with_store_timeout};
 /// How long after a schedule's next run time its row becomes due in the queue of timers.
 ///
 /// Normally, a process that declares the schedule enqueues the run on time and moves the row's due time forward. The
-/// row therefore reaches this due time only if the run is overdue. The [leader](super::leadership) then dequeues the
-/// row.
+/// row therefore reaches this due time only if the run is overdue. The [leader](crate::engine::leader_lease) then
+/// dequeues the row.
 const TAKE_DELAY: Duration = Duration::from_secs(3);
 
 /// The maximum number of scheduled runs to enqueue in one transaction.
@@ -43,6 +43,8 @@ pub(crate) struct EvaluationContext {
     pub(crate) home_since: Option<SystemTime>,
     /// See [`PlanInput::waiting_since`].
     pub(crate) waiting_since: Option<SystemTime>,
+    /// Whether to write a row through which the leader measures how late the first run is.
+    pub(crate) tracks_lateness: bool,
 }
 
 impl EvaluationContext {
@@ -52,6 +54,7 @@ impl EvaluationContext {
             is_paused,
             home_since: None,
             waiting_since: None,
+            tracks_lateness: true,
         }
     }
 }
@@ -72,17 +75,31 @@ impl Slots<'_> {
     pub(crate) async fn evaluate(
         &self,
         schedule: &Schedule,
+        context: EvaluationContext,
+        last_evaluated: Option<SystemTime>,
+    ) -> Result<Option<Evaluation>> {
+        let key = Slot::of_schedule(self.inbox.group(), schedule.name())?;
+        let snapshot = with_store_timeout(self.inbox, self.store.find_pending(&key)).await?;
+        self.evaluate_row(schedule, snapshot.as_ref(), context, last_evaluated)
+            .await
+    }
+
+    /// Like [`evaluate`](Self::evaluate), for a caller that has already read the schedule's row as `snapshot`.
+    pub(crate) async fn evaluate_row(
+        &self,
+        schedule: &Schedule,
+        snapshot: Option<&PendingMessage>,
         EvaluationContext {
             now,
             is_paused,
             home_since,
             waiting_since,
+            tracks_lateness,
         }: EvaluationContext,
         last_evaluated: Option<SystemTime>,
     ) -> Result<Option<Evaluation>> {
         let key = Slot::of_schedule(self.inbox.group(), schedule.name())?;
-        let snapshot = with_store_timeout(self.inbox, self.store.find_pending(&key)).await?;
-        let (stored, request) = match snapshot.as_ref().map(Slot::read).transpose()? {
+        let (stored, request) = match snapshot.map(Slot::read).transpose()? {
             Some(Slot {
                 content: Content::Schedule(stored),
                 request,
@@ -112,7 +129,7 @@ impl Slots<'_> {
         //   be reported as undeclared.
         // - It revives a row that is stored as discarded, which old data can contain.
         let needs_reset = |row: &PendingMessage| row.message.attempt > 0 || row.state != PendingState::Waiting;
-        let has_work = !is_paused && (request.is_some() || snapshot.as_ref().is_some_and(needs_reset));
+        let has_work = !is_paused && (request.is_some() || snapshot.is_some_and(needs_reset));
         if !plan.needs_write && !has_work {
             return Ok(Some(evaluation));
         }
@@ -131,7 +148,9 @@ impl Slots<'_> {
         }
         let next = (slot, Due::At(plan.recurrence.next.unwrap_or(now) + TAKE_DELAY));
         let mut tx = begin_own(self.inbox).await?;
-        let written = self.write_runs(&mut tx, (&key, snapshot.as_ref()), next, runs).await;
+        let written = self
+            .write_runs(&mut tx, (&key, snapshot), next, runs, tracks_lateness)
+            .await;
         if !matches!(written, Ok(true)) {
             let _ = for_consumers::roll_back(self.inbox, tx).await;
             return written.map(|_| None);
@@ -163,13 +182,14 @@ impl Slots<'_> {
         (key, snapshot): (&Key, Option<&PendingMessage>),
         next: (Slot, Due),
         runs: Vec<NewMessage>,
+        tracks_lateness: bool,
     ) -> Result<bool> {
         let previous = self.replace(tx, key, Some(next)).await?;
         let content = |row: &PendingMessage| (row.message.published_at, row.message.headers.clone());
         if previous.as_ref().map(content) != snapshot.map(content) {
             return Ok(false);
         }
-        if let Some((first, _)) = self.enqueue(tx, runs).await?.first() {
+        if let Some((first, _)) = self.enqueue(tx, runs).await?.first().filter(|_| tracks_lateness) {
             // Write a pointer to the first run. The leader checks the pointer periodically, and reports the run's
             // lateness in the metrics until the run has been processed.
             let (message, key) = (&first.message, Slot::of_run(self.inbox.group(), first.message.id)?);

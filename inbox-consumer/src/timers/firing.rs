@@ -10,6 +10,8 @@ use inbox_core::operators::TimerRequest;
 use inbox_core::store::Due;
 use inbox_core::{Message, MessageId, NewMessage, PendingMessage, PendingState};
 
+use crate::engine::job::runs::mark_lookalike;
+
 /// The bounds of the backoff between checks of whether a fired timer's message has been processed.
 pub(super) const MIN_RECHECK_DELAY: Duration = Duration::from_secs(5);
 pub(super) const MAX_RECHECK_DELAY: Duration = Duration::from_secs(5 * 60);
@@ -79,7 +81,7 @@ impl Firing {
         let pointer = pointer(&snapshot.message.original_id, message.message.id, late_from);
         Self {
             next: Some((pointer, Due::After(MIN_RECHECK_DELAY))),
-            message: Some(with_due_time(message, due)),
+            message: Some(with_due_time(mark_lookalike(message, &snapshot), due)),
             lateness,
             snapshot,
         }

@@ -3,7 +3,7 @@
 //! Each timer or schedule is one row in the store, its [`Slot`]. Firing updates that row and enqueues the message in
 //! the same transaction, so nothing can fire twice.
 //!
-//! The [leader](leadership) fires all timers in [batches](batch), which keeps them in order. Schedules do not wait for
+//! The [leader](LeaderLease) fires all timers in [batches](batch), which keeps them in order. Schedules do not wait for
 //! the leader: each process [evaluates](evaluate) the schedules that it declares.
 
 mod batch;
@@ -11,7 +11,6 @@ mod clock;
 mod evaluate;
 mod firing;
 mod lateness;
-mod leadership;
 mod pause;
 mod requests;
 pub(crate) mod schedule;
@@ -22,7 +21,8 @@ use std::time::{Duration, SystemTime};
 
 use inbox_core::for_consumers::timers::Slot;
 use inbox_core::for_consumers::{self, meter};
-use inbox_core::{ConsumerGroup, Error, ErrorKind, Result, RetryPolicy};
+use inbox_core::store::internal::LogThrottle;
+use inbox_core::{ConsumerGroup, Error, ErrorKind, MessageId, Result, RetryPolicy};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -32,18 +32,20 @@ use self::clock::{Firing, StoreClock};
 pub(crate) use self::evaluate::EvaluationContext;
 use self::firing::since;
 use self::lateness::Lateness;
-use self::leadership::Leadership;
 use self::pause::PauseWatcher;
 pub(crate) use self::requests::RunRequest;
 use self::schedule::Schedule;
 use self::schedule::plan::GRACE_PERIOD;
 pub(crate) use self::slots::Slots;
 use crate::engine::extension::{Background, Extension};
+use crate::engine::leader_lease::LeaderLease;
 use crate::engine::options::TimeSource;
-use crate::engine::outage::LogThrottle;
 use crate::engine::parts::Parts;
-use crate::engine::store::with_store_timeout;
+use crate::engine::store::{AnyInbox, with_store_timeout};
 use crate::group::home::{Home, HomeLookup, HomeShard};
+
+/// How long timers can stall after the leader crashes.
+const LEADER_LEASE: Duration = Duration::from_secs(6);
 
 /// Until the consumer has seen its first timer, it waits at least this long between polls for timers. Most groups never
 /// use timers, so frequent polls would be wasted.
@@ -53,7 +55,7 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// pause stops nothing, but operators should not be shown one whose cause has passed.
 const IDLE_PAUSE_POLL_INTERVAL: Duration = Duration::from_secs(15);
 
-/// The longest wait between polls for due timers. It is short because only the [leader](leadership) polls on behalf of
+/// The longest wait between polls for due timers. It is short because only the [leader](LeaderLease) polls on behalf of
 /// the whole group. The other processes also try to become the leader at this interval.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -154,7 +156,9 @@ enum UnreachableShard {
 
 /// This process's state for firing one shard's timers.
 struct ShardTimerState<'a> {
-    leadership: Leadership<'a>,
+    /// Elects one process to fire the shard's timers. Only their order depends on this lease: a timer fires at most
+    /// once even if two processes both act as leader.
+    leadership: LeaderLease<'a>,
     clock: StoreClock,
     has_timers: bool,
     pause: PauseWatcher,
@@ -162,14 +166,15 @@ struct ShardTimerState<'a> {
 }
 
 impl<'a> ShardTimerState<'a> {
-    fn new(leadership: Leadership<'a>) -> Self {
-        Self {
-            leadership,
+    fn new(inbox: &'a AnyInbox) -> Option<Self> {
+        let role = MessageId::from_parts(["Inbox-Timers", inbox.group().as_str()]).ok()?;
+        Some(Self {
+            leadership: LeaderLease::new(inbox, role, LEADER_LEASE, LEADER_LEASE)?,
             clock: StoreClock::default(),
             has_timers: false,
             pause: PauseWatcher::default(),
             idle_pause_polls: LogThrottle::default(),
-        }
+        })
     }
 }
 
@@ -203,12 +208,13 @@ impl Timers {
         let Some(slots) = Slots::of(&shard.inbox, &self.schedules) else {
             return;
         };
-        let (Ok(slots_inbox), Ok(leadership)) = (shard.inbox.for_group(slots.group.clone()), Leadership::new(&slots))
-        else {
+        let Ok(slots_inbox) = shard.inbox.for_group(slots.group.clone()) else {
+            return;
+        };
+        let Some(mut state) = ShardTimerState::new(slots.inbox) else {
             return;
         };
         let mut timer_set = for_consumers::wakeups(&slots_inbox);
-        let mut state = ShardTimerState::new(leadership);
         stop.run_until_cancelled(shard.started()).await;
         while let Some(may_fire) = stop
             .run_until_cancelled(self.may_fire(shard_index, &slots, &mut state))
@@ -243,7 +249,7 @@ impl Timers {
             let Some(slots) = Slots::of(&shard.inbox, &self.schedules) else {
                 continue;
             };
-            let Ok(mut state) = Leadership::new(&slots).map(ShardTimerState::new) else {
+            let Some(mut state) = ShardTimerState::new(slots.inbox) else {
                 continue;
             };
             stop.run_until_cancelled(shard.started()).await;
@@ -310,7 +316,7 @@ impl Timers {
     }
 
     /// Fires one batch of due timers, and returns the delay before the next batch.
-    async fn fire(&self, shard_index: usize, slots: &Slots<'_>, leadership: &mut Leadership<'_>) -> Result<Duration> {
+    async fn fire(&self, shard_index: usize, slots: &Slots<'_>, leadership: &mut LeaderLease<'_>) -> Result<Duration> {
         let Parts { options, shards, .. } = &*self.parts;
         let location = match self.home.known() {
             _ if shards.iter().any(|shard| !shard.health.is_available()) => ScheduleLocation::Unknown,

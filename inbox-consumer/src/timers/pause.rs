@@ -36,7 +36,7 @@ pub(super) struct PauseWatcher {
 }
 
 impl PauseWatcher {
-    /// Logs a change of the pause, and updates the metrics. Only the [leader](super::leadership) reports.
+    /// Logs a change of the pause, and updates the metrics. Only the [leader](crate::engine::leader_lease) reports.
     pub(super) fn report(&mut self, group: &ConsumerGroup, state: &TimerState) {
         let cause = state.pause.get().map(|pause| pause.cause);
         if cause == self.reported.as_ref().map(|(cause, _)| *cause) {

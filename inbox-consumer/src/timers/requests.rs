@@ -1,7 +1,7 @@
 //! Coalesces the [run requests](inbox_core::Inbox::request_run) for a named job into one run.
 //!
 //! 1. The application writes each request as a separate timer row, which is due immediately.
-//! 2. The [leader](super::leadership) dequeues the requests and deletes them.
+//! 2. The [leader](crate::engine::leader_lease) dequeues the requests and deletes them.
 //! 3. If a run of the job is already waiting to start, that run serves the requests. The requests have committed by
 //!    now, so the run will see their changes.
 //! 4. Otherwise, the leader sets the job's timer, which enqueues a new run.
@@ -145,7 +145,7 @@ impl Slots<'_> {
     ///
     /// Requests in `wanted` that can share an already enqueued run need nothing more. The job's timer is set to the
     /// earliest remaining request, unless the timer is already set to an earlier time. Whatever that run does not serve
-    /// is deferred.
+    /// is deferred. The run gets the highest priority among the requests that it serves.
     async fn plan_job(&self, name: &str, mut wanted: Vec<&Run>, now: SystemTime, changes: &mut Changes) -> Result<()> {
         let key = Slot::of_job(self.inbox.group(), name)?;
         let snapshot = with_store_timeout(self.inbox, self.store.find_pending(&key)).await?;
@@ -159,12 +159,18 @@ impl Slots<'_> {
         let Some(next) = runs.clone().min_by_key(|run| run.rank()) else {
             return Ok(());
         };
-        for run in runs.filter(|run| !run.is_served_by(next.subject(), next.due.max(now))) {
+        let mut next = next.clone();
+        for run in runs {
+            if run.is_served_by(next.subject(), next.due.max(now)) {
+                // `High` is the least.
+                next.message.priority = next.message.priority.min(run.message.priority);
+                continue;
+            }
             let request = Slot::of_request(self.inbox.group(), run.message.message.id)?;
             let due = Due::At(whole(run.due.max(now + MIN_DEFERRAL)));
             changes.deferred.insert(request, (run.to_slot(name), due));
         }
-        if timer.as_ref().is_none_or(|timer| next.rank() < timer.rank()) {
+        if timer.is_none_or(|timer| next.rank() < timer.rank() || next.message.priority < timer.message.priority) {
             let slot = next.to_slot(name);
             changes.updates.push(TimerUpdate { key, snapshot, slot });
         }

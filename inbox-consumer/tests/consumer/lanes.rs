@@ -7,7 +7,8 @@ use std::time::Duration;
 use inbox_consumer::{Consumer, Failed, Route, Routes, TestKit};
 use inbox_core::store::internal::Hooked;
 use inbox_core::{
-    AfterUpdate, BoxError, Error, ErrorKind, Inbox, Message, MessageId, NewMessage, Priority, Resolution, Transactions,
+    AfterUpdate, BoxError, Error, ErrorKind, Inbox, Message, MessageId, NewMessage, Pending, Priority, Resolution,
+    Transactions,
 };
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
@@ -26,6 +27,10 @@ async fn work(_: &mut Tx, text: String, starts: &Starts) -> Result<(), BoxError>
     starts.lock().push((text.clone(), Instant::now()));
     sleep(WORK).await;
     match text.split(' ').next() {
+        Some("long") => {
+            sleep(50 * SECOND).await;
+            Ok(())
+        }
         Some("fails") => Err("500".into()),
         Some("postpones") => Err(Error::postpone(Duration::ZERO, "later").into()),
         _ => Ok(()),
@@ -129,6 +134,87 @@ async fn versions_with_different_route_names_do_not_move_a_backlog_back_and_fort
 }
 
 #[tokio::test(start_paused = true)]
+async fn backlog_comes_to_rest_after_a_version_has_added_a_narrower_limit() {
+    let (store, inbox, starts) = setup();
+    enqueue(&inbox, jobs("mail.news", "bulk", 300)).await;
+    let limited = |pattern| Route::subject(pattern).rate_limit(2, SECOND);
+    let old = || Routes::new(Arc::clone(&starts)).on(limited("mail.>"), work);
+    let new = || {
+        let routes = Routes::new(Arc::clone(&starts)).on(limited("mail.news"), work);
+        routes.on(Route::subject("mail.>").rate_limit(1_000, SECOND), work)
+    };
+    for routes in [new(), old(), new()] {
+        run(&store, 4, routes, sleep(5 * SECOND)).await;
+    }
+    assert!(most_moves(&store) <= 3, "{}", most_moves(&store));
+}
+
+#[tokio::test(start_paused = true)]
+async fn tenant_at_its_limit_leaves_the_other_limits_to_other_tenants() {
+    for has_rate in [false, true] {
+        let (inbox, starts) = (billing(), Starts::default());
+        let long = jobs("mail", "long", 20).into_iter();
+        enqueue(&inbox, long.map(|job| job.fairness_key("large"))).await;
+        let (consumer, route) = (Consumer::from_store(inbox.clone()), Route::subject("mail"));
+        let (consumer, route) = if has_rate {
+            (consumer.rate_limit(10, SECOND), route)
+        } else {
+            (consumer, route.concurrency(4))
+        };
+        let routes = Routes::new(Arc::clone(&starts)).on(route, work);
+        let consumer = tokio::spawn(consumer.concurrency(8).tenant_concurrency(2).run_parallel(routes));
+        sleep(2 * SECOND).await;
+        assert_eq!(starts.lock().len(), 2);
+        assert!(latency(&inbox, &starts, message("mail", "a").fairness_key("small")).await < SECOND);
+        consumer.abort();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_without_a_tenant_delays_no_retry_or_delayed_job_of_a_tenant() {
+    for route in [Route::subject("mail"), Route::subject("mail").concurrency(2)] {
+        let (store, inbox, starts) = setup();
+        enqueue(&inbox, jobs("mail", "bulk", 2_000)).await;
+        let scenario = async {
+            let delayed = message("mail", "fails").fairness_key("acme").delay(SECOND);
+            assert!(latency(&inbox, &starts, delayed).await < 2 * SECOND);
+            // Jitter can double the backoff.
+            sleep(3 * SECOND).await;
+            let starts = starts.lock();
+            assert!(starts.iter().filter(|(text, _)| text == "fails").count() >= 2);
+            assert!(starts.len() < 1_000);
+        };
+        let routes = Routes::new(Arc::clone(&starts)).on(route.backoff(SECOND, SECOND), work);
+        run(&store, 4, routes, scenario).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_job_without_a_tenant_does_not_stop_the_delayed_jobs_of_tenants() {
+    let (store, inbox, starts) = setup();
+    let flood = jobs("mail", "bulk", 2_000).into_iter().enumerate();
+    enqueue(&inbox, [message("mail", "long")]).await;
+    enqueue(&inbox, flood.map(|(n, job)| job.fairness_key((n % 40).to_string()))).await;
+    let scenario = async {
+        sleep(SECOND).await;
+        assert!(position(&starts, "long").is_some());
+        let delayed = |text| message("mail", text).fairness_key("small").delay(SECOND);
+        let waited = latency(&inbox, &starts, delayed("a")).await;
+        assert!(waited < 3 * SECOND, "{waited:?}");
+
+        // Version 0.2 stores such a job in the default lane.
+        let (mut row, delay) = delayed("b").into_pending(inbox.group().clone());
+        row.lane.clear();
+        let mut tx = store.begin().await.unwrap();
+        store.park_batch(&mut tx, &[(&row, delay)]).await.unwrap();
+        store.commit(tx).await.unwrap();
+        sleep(3 * SECOND).await;
+        assert!(position(&starts, "b").is_some());
+    };
+    run(&store, 4, Routes::new(Arc::clone(&starts)).on("mail", work), scenario).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn high_priority_gets_the_next_permits_of_a_shared_rate_limit() {
     let (store, inbox, starts) = setup();
     enqueue(&inbox, jobs("newsletter", "bulk", 1_500)).await;
@@ -183,6 +269,17 @@ async fn test_kit_runs_jobs_by_priority_and_key_order_comes_first() {
     assert_eq!(kit.deliver([]).await.unwrap().processed, 5);
     let order = ["tenant", "normal", "low", "first of key", "second of key"].map(|text| position(&starts, text));
     assert!(order.is_sorted(), "{order:?}");
+}
+
+#[tokio::test]
+async fn test_kit_retries_a_tenants_job_before_a_lower_priority() {
+    let (inbox, starts) = (billing(), Starts::default());
+    let low = message("mail", "low").priority(Priority::Low);
+    enqueue(&inbox, [message("mail", "fails").fairness_key("acme"), low]).await;
+    let routes = Routes::new(Arc::clone(&starts)).on(Route::subject("mail").attempts(2), work);
+    let kit = TestKit::new(&inbox, routes).friendly();
+    assert_eq!(kit.deliver([]).await.unwrap().failed, 2);
+    assert_eq!(position(&starts, "low"), Some(2));
 }
 
 #[tokio::test(start_paused = true)]
@@ -255,7 +352,7 @@ async fn tenant_alone_uses_every_worker_and_its_retries_block_nobody() {
     let mut delayed = updates
         .iter()
         .filter(|update| matches!(update.then, AfterUpdate::Due(delay) if !delay.is_zero()));
-    assert!(delayed.all(|update| update.lane.as_deref() == Some("")));
+    assert!(delayed.all(|update| update.lane.as_deref() == Some("/stenants")));
 }
 
 #[tokio::test]

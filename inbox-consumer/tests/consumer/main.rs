@@ -24,6 +24,7 @@ mod early_ends;
 mod enqueued;
 mod failure_handlers;
 mod failures;
+mod fairness;
 #[cfg(feature = "json")]
 mod field_ids;
 mod fields;
@@ -36,6 +37,7 @@ mod head_start;
 mod id_changes;
 mod idle_caps;
 mod ids;
+mod inheritance;
 mod kills;
 mod lanes;
 mod late_id_limits;
@@ -58,6 +60,7 @@ mod panics;
 mod pause;
 #[cfg(feature = "json")]
 mod payloads;
+mod progress;
 mod rate_limits;
 mod read_ahead;
 #[path = "../../../tests/released/data/recipes.rs"]
@@ -90,6 +93,7 @@ mod tenants;
 mod test_kit;
 mod timers;
 mod troubles;
+mod typed;
 mod unknown_types;
 mod until_drained;
 mod upgrade_recipes;

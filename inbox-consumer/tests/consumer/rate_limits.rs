@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_consumer::{Consumer, MemoryBroker, Route, Routes};
-use inbox_core::for_consumers::state::GroupState;
+use inbox_core::for_consumers::state::{GroupState, LimitRow};
 use inbox_core::store::internal::{Call, Hook, Hooked};
 use inbox_core::{
     BoxError, Error, ErrorKind, Headers, Inbox, MemoryInbox, Message, MessageId, PendingMessage, PendingState, Result,
@@ -242,6 +242,7 @@ async fn operator_sees_a_long_hold_and_ends_it() {
             );
             assert!(group.inbox.check().await.unwrap().to_string().contains("`inbox holds`"));
 
+            assert!(!group.inbox.end_hold(&hold.id[..8]).await.unwrap());
             assert!(group.inbox.end_hold(&hold.id).await.unwrap());
             assert!(!group.inbox.end_hold(&hold.id).await.unwrap());
             assert_eq!(group.calls_in(9 * SECOND).await, 51);
@@ -256,7 +257,7 @@ async fn reason_is_deleted_when_its_hold_ends() {
     for is_ended_by_operator in [false, true] {
         let group = Group::start(Scope::Route, 10);
         let reason = async || {
-            let limits = GroupState::of(&group.inbox).limits().await.unwrap();
+            let limits = GroupState::of(&group.inbox).read::<LimitRow>().await.unwrap();
             limits.all().pop_first().unwrap().1.held_for
         };
         group.broker.publish("limited", "refused", "refused");

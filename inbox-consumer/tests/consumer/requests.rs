@@ -5,11 +5,11 @@ use std::time::{Duration, SystemTime};
 
 use inbox_consumer::{MemoryBroker, Routes, TestKit};
 use inbox_core::operators::TimerRequest;
-use inbox_core::{BoxError, Cancellation, ErrorKind, Message, PendingState, Timer, Transactions};
+use inbox_core::{BoxError, Cancellation, Error, ErrorKind, Message, NewMessage, PendingState, Timer, Transactions};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use crate::route_policies::message;
+use crate::route_policies::{enqueue, message};
 use crate::store::Tx;
 use crate::timers::{Billing, MINUTE, SECOND, assert_nothing_is_left, billing, effects, process};
 
@@ -277,5 +277,36 @@ async fn newer_requests_outlast_a_run_that_has_failed_or_has_lost_its_route() {
         };
         consume(&inbox, script).await;
         assert_eq!(effects(&inbox), ["reindex 17"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn dead_letter_of_a_timer_blocks_its_key_although_its_id_looks_like_a_runs() {
+    const ID: &str = "reindex-17@5b0c8a0e-6f0b-4c57-9d1e-3a7c2f4e8b61";
+    async fn reject(_: &mut Tx, (): ()) -> Result<(), BoxError> {
+        Err(Error::poison("no such product").into())
+    }
+    for (kind, blocks_key) in [("timer", true), ("request", false), ("run that 0.2.0 stored", false)] {
+        let inbox = billing();
+        match kind {
+            "timer" => {
+                let mut tx = inbox.store().begin().await.unwrap();
+                let timer = job().id(ID).ordering_key("reindex-17");
+                inbox.set_timer(&mut tx, timer).await.unwrap();
+                inbox.store().commit(tx).await.unwrap();
+            }
+            "request" => request(&inbox, job()).await,
+            _ => {
+                let run = NewMessage::new(ID, "17").unwrap().ordering_key("reindex-17");
+                let run = run.header(Message::DUE_HEADER, "2026-01-01T00:00:00.000Z");
+                enqueue(&inbox, [run.subject("reindex")]).await;
+            }
+        }
+        let consumer = process(&inbox, &MemoryBroker::new()).until(sleep(10 * SECOND));
+        let routes = Routes::new(()).on("reindex", reject);
+        consumer.run_parallel(routes).await.unwrap();
+        let dead = inbox.list_pending(PendingState::Dead, None, 9).await.unwrap();
+        let blocking: Vec<bool> = dead.iter().map(|dead| dead.blocks_key).collect();
+        assert_eq!(blocking, [blocks_key], "{kind}");
     }
 }

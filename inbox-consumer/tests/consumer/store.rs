@@ -47,6 +47,8 @@ pub(crate) struct Store {
     pub(crate) offers: Arc<OnceLock<Arc<OfferSlot>>>,
     /// The number of messages in each answer to a take.
     pub(crate) takes: Arc<Mutex<Vec<usize>>>,
+    /// The id and the lane of each message that a take has returned.
+    pub(crate) leased: Arc<Mutex<Vec<(MessageId, String)>>>,
     /// Every update of a leased message.
     pub(crate) updates: Arc<Mutex<Vec<Update>>>,
     /// How long a take needs for each message that it asks for, and a count for each one that waits.
@@ -96,6 +98,7 @@ impl Store {
             notifications: Arc::default(),
             offers: Arc::default(),
             takes: Arc::default(),
+            leased: Arc::default(),
             updates: Arc::default(),
             time_per_message: Arc::default(),
             counts: Arc::default(),
@@ -326,6 +329,8 @@ impl Pending for Store {
         self.work_on(take.limit).await;
         let taken = self.up()?.take_batch(group, take).await?;
         self.takes.lock().unwrap().push(taken.messages.len());
+        let leased = taken.messages.iter().map(|job| (job.message.id, job.lane.clone()));
+        self.leased.lock().unwrap().extend(leased);
         Ok(taken)
     }
 

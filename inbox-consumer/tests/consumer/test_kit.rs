@@ -1,11 +1,13 @@
 //! The test kit. The clock is real, as in the tests of users.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use inbox_consumer::{Outbox, Routes, TestKit};
-use inbox_core::{BoxError, Error, ErrorKind, Inbox, Message, NewMessage, Timer, Transactions};
+use inbox_consumer::{Outbox, Routes, Schedule, TestKit};
+use inbox_core::store::internal::{Call, Hook, Hooked};
+use inbox_core::{BoxError, Error, ErrorKind, Inbox, MemoryInbox, MemoryTx, Message, NewMessage, Timer, Transactions};
 
 use crate::store::{Setup, Store, Tx, handle};
 use crate::timers::{MINUTE, billing};
@@ -154,4 +156,40 @@ async fn step_runs_twice_wherever_production_can_repeat_it_unless_the_kit_is_fri
             );
         }
     }
+}
+
+/// Counts the store calls by method.
+#[derive(Clone, Default)]
+struct Calls(Arc<Mutex<BTreeMap<&'static str, usize>>>);
+
+impl Hook<MemoryInbox> for Calls {
+    async fn around<T: Send>(
+        &self,
+        _: &MemoryInbox,
+        call: Call,
+        work: impl Future<Output = inbox_core::Result<T>> + Send,
+    ) -> inbox_core::Result<T> {
+        *self.0.lock().unwrap().entry(call.name).or_default() += 1;
+        work.await
+    }
+}
+
+/// On PostgreSQL, each read and each dequeue is a transaction of more than ten statements.
+#[tokio::test(start_paused = true)]
+async fn week_of_an_hourly_schedule_needs_few_store_calls() {
+    const RUNS: u32 = 7 * 24;
+    async fn nothing(_: &mut MemoryTx, (): ()) -> Result<(), BoxError> {
+        Ok(())
+    }
+    let (store, hook) = (MemoryInbox::new(), Calls::default());
+    let inbox = Inbox::new(Hooked { store, hook }, "billing").unwrap();
+    let routes = Routes::new(()).schedule(Schedule::every("hourly", 60 * MINUTE).unwrap(), nothing);
+    let kit = TestKit::new(&inbox, routes).starting_at(std::time::UNIX_EPOCH + 20_000 * DAY + MINUTE);
+    assert_eq!(kit.advance(7 * DAY).await.unwrap().processed, u64::from(RUNS));
+
+    let calls = inbox.store().hook.0.lock().unwrap();
+    let per_run = |name| calls.get(name).map_or(0, |count| count / RUNS as usize);
+    let reads = ["scan_pending", "find_pending", "read_checkpoints", "count_pending"].map(per_run);
+    assert_eq!(reads, [4, 0, 0, 0], "{calls:?}");
+    assert!(calls.values().sum::<usize>() / RUNS as usize <= 17, "{calls:?}");
 }

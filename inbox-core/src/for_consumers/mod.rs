@@ -29,18 +29,18 @@ pub use crate::inbox::registry::Reading;
 pub use crate::inbox::registry::wakeups::Wakeup;
 #[doc(hidden)]
 pub use crate::message::age::AgeHint;
+#[doc(hidden)]
+pub use crate::message::step::StepControl;
 use crate::message::{Delivery, Lease, MessageId};
 #[doc(hidden)]
 pub use crate::pending::canceled_ids::remember_canceled;
 pub use crate::pending::id_conflicts::Enqueuing;
 #[doc(hidden)]
-pub use crate::pending::running_handler::handling;
+pub use crate::running_handler::{Cancels, handling};
 #[doc(hidden)]
 pub use crate::status::{RESERVATION_PREFIX, status_of};
 use crate::store::types::Resolution;
 use crate::store::{Transactions, Update};
-#[doc(hidden)]
-pub use crate::timers::handler_cancels::Cancels;
 pub use crate::upkeep::purge::background::purge_from_start;
 
 /// The storage format of timers and schedules. Only for this project's crates.
@@ -54,7 +54,7 @@ pub mod timers {
 /// The storage format of lanes and notes. Only for this project's crates.
 #[doc(hidden)]
 pub mod queue {
-    pub use crate::store::types::{BeforeDiscard, IdNote, Lane, Notes, Owner, StartMark};
+    pub use crate::store::types::{BeforeDiscard, IdNote, Lane, Notes, Owner, ProgressNote, StartMark};
 }
 
 /// Support for message ids that sort by a number, such as a timestamp. Only for this project's crates.
@@ -69,7 +69,7 @@ pub mod ordered {
 pub mod state {
     pub use crate::group_state::rows::{
         GroupState, HomeRole, HomeRow, INTERVAL_AFTER_REFUSAL, IdOrderRow, IdSourceRow, LimitRow, OldCollisions, Pause,
-        Rows, Term, TimerState, is_refusal,
+        Rows, StateRow, Term, TimerState, is_refusal,
     };
 }
 

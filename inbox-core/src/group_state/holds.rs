@@ -67,7 +67,7 @@ impl<S: InboxStore> Inbox<S> {
         let shards = Shards::of(self.store());
         let mut holds = Vec::new();
         for shard in shards.all() {
-            let read = match GroupState::in_table(shard, self.group()).limits().await {
+            let read = match GroupState::in_table(shard, self.group()).read::<LimitRow>().await {
                 Err(error) if error.kind() == ErrorKind::Schema => continue,
                 read => read?,
             };
@@ -100,14 +100,14 @@ impl<S: InboxStore> Inbox<S> {
 
 async fn end_hold(state: GroupState<'_>, id: &str) -> Result<bool> {
     for _ in 0..ATTEMPTS {
-        let read = state.limits().await?;
-        let mut row = read.get(id);
+        let read = state.read::<LimitRow>().await?;
+        let mut row = read.limit(id);
         if row.hold(read.now()).is_none() {
             return Ok(false);
         }
         row.held_until = 0;
         row.held_for.clear();
-        if state.set_limit(&read, id, Some(&row)).await? {
+        if state.write(&read.with_key(id), Some(&row)).await? {
             return Ok(true);
         }
     }

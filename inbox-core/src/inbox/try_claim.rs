@@ -6,7 +6,7 @@
 use super::Inbox;
 use crate::claim::{Claim, Processed};
 use crate::error::{Error, ErrorKind, Result};
-use crate::message::Delivery;
+use crate::message::{ConsumerGroup, Delivery};
 use crate::store::{ClaimIn, InboxStore};
 
 // The trailing comments on the `pub async fn` lines below are hints for users who pass an unsupported transaction type.
@@ -171,13 +171,7 @@ impl<S: InboxStore> Inbox<S> {
     pub(crate) fn verify(&self, claim: Result<Claim>, delivery: &Delivery) -> Result<Claim> {
         let claim = claim.and_then(|claim| claim.verified(delivery));
         self.counters.count(&claim);
-        let label = match &claim {
-            Ok(Claim::New) => "new",
-            Ok(Claim::Duplicate(_)) => "duplicate",
-            Ok(Claim::InFlight(_)) => "in flight",
-            Err(_) => "error",
-        };
-        tracing::debug!(group = %self.group, message_id = %delivery.id(), claim = label, "claimed");
+        log_claim(&self.group, delivery, &claim);
         claim
     }
 }
@@ -201,4 +195,14 @@ fn sorted_and_distinct(deliveries: &[Delivery]) -> (Vec<Delivery>, Vec<usize>) {
         distinct.push(deliveries[same_id[0].1]);
     }
     (distinct, indexes)
+}
+
+fn log_claim(group: &ConsumerGroup, delivery: &Delivery, claim: &Result<Claim>) {
+    let label = match claim {
+        Ok(Claim::New) => "new",
+        Ok(Claim::Duplicate(_)) => "duplicate",
+        Ok(Claim::InFlight(_)) => "in flight",
+        Err(_) => "error",
+    };
+    tracing::debug!(%group, message_id = %delivery.id(), claim = label, "claimed");
 }

@@ -2,8 +2,9 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::time::SystemTime;
 
-use uuid::Uuid;
+use uuid::{Builder, Uuid};
 
 use super::{Delivery, Fingerprint};
 use crate::error::{Error, ErrorKind, Quoted, Result};
@@ -62,6 +63,15 @@ impl MessageId {
     /// Creates a random id that cannot collide with a real message, for example for a health check's test claim.
     pub(crate) fn random() -> Self {
         Self(Uuid::new_v4())
+    }
+
+    /// Creates a UUIDv7. Unlike [`random`](Self::random) ids, these sort by time, which keeps large tables fast.
+    pub(crate) fn generate() -> Self {
+        let millis = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
+        // Bytes 6 and 8 of a UUIDv4 hold its version and variant, so they are not fully random.
+        let source = Uuid::new_v4().into_bytes();
+        let random = [0, 1, 2, 3, 4, 5, 10, 11, 12, 13].map(|index| source[index]);
+        Self(Builder::from_unix_timestamp_millis(millis.try_into().unwrap_or_default(), &random).into_uuid())
     }
 
     /// Creates an id from text: the UUID itself if `text` is a hyphenated UUID, otherwise the UUIDv5 of `text`.

@@ -7,6 +7,7 @@ pub(crate) mod headers;
 mod id;
 mod key;
 pub(crate) mod ordered;
+pub(crate) mod step;
 mod subject_tag;
 
 use std::borrow::Cow;
@@ -19,6 +20,7 @@ pub use self::delivery::{Delivery, Fingerprint};
 pub use self::headers::Headers;
 pub use self::id::MessageId;
 pub use self::key::{ConsumerGroup, Key, check_name};
+pub use self::step::RunningStep;
 
 /// A message from any broker.
 ///
@@ -55,6 +57,20 @@ pub struct Message {
     /// The fencing token if the message is processed under a lease, otherwise 0. See [`Lease::token`].
     pub token: i64,
     age_hint: AgeHint,
+    step: RunningStep,
+    pub(crate) lane_hint: LaneHint,
+}
+
+/// The name of a lane with the priority and the tenant of a message that a consumer is running, or `None` for the
+/// default lane. Never stored.
+#[derive(Debug, Clone, Eq)]
+pub(crate) struct LaneHint(pub(crate) Option<Box<str>>);
+
+/// All hints are equal, so that a message still equals the one that was published or saved.
+impl PartialEq for LaneHint {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
 }
 
 impl Message {
@@ -83,6 +99,8 @@ impl Message {
             attempt: 0,
             token: 0,
             age_hint: AgeHint::None,
+            lane_hint: LaneHint(None),
+            step: RunningStep::default(),
         }
     }
 

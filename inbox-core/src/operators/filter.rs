@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use crate::input::{matches_subject_filter, printable, unescaped};
 use crate::reading::unmarked;
 use crate::store::stored_ordering_key;
-use crate::store::types::{PendingMessage, PendingState};
+use crate::store::types::{Lane, PendingMessage, PendingState, Priority};
 
 /// Selects pending messages to list, count, change or export. A message must meet every condition that is set.
 ///
@@ -52,6 +52,12 @@ pub struct PendingFilter {
     pub subject: Option<String>,
     /// Matches messages with exactly this ordering key.
     pub ordering_key: Option<String>,
+    /// Matches messages with this [priority](PendingMessage::priority). All messages from a broker are
+    /// [`Normal`](Priority::Normal).
+    pub priority: Option<Priority>,
+    /// Matches jobs that were enqueued with exactly this [fairness key](crate::NewMessage::fairness_key). Stores keep
+    /// only the key's hash, so there is no search for a part of it.
+    pub tenant: Option<String>,
     /// Matches messages [created](PendingMessage::created_at) at or after this time.
     pub since: Option<SystemTime>,
     /// Matches messages created before this time.
@@ -127,6 +133,20 @@ impl PendingFilter {
         self
     }
 
+    /// Sets [`priority`](field@Self::priority).
+    #[must_use]
+    pub const fn priority(mut self, priority: Priority) -> Self {
+        self.priority = Some(priority);
+        self
+    }
+
+    /// Sets [`tenant`](field@Self::tenant).
+    #[must_use]
+    pub fn tenant(mut self, fairness_key: impl Into<String>) -> Self {
+        self.tenant = Some(fairness_key.into());
+        self
+    }
+
     /// Sets [`since`](field@Self::since).
     #[must_use]
     pub fn since(mut self, since: SystemTime) -> Self {
@@ -169,6 +189,8 @@ impl PendingFilter {
         };
         let has_subject = |subject| matches_subject_filter(subject, &pending.message.subject);
         let has_id = |id| interpretations(id).any(|id| id == pending.message.original_id);
+        // The lane names the tenant only while the job is due, and in an outbox that part can name a destination.
+        let has_tenant = |key| pending.read_notes().tenant == Some(Lane::tenant_of(key));
         let is_in_group = |group| pattern(pending) == printable(group);
         let was_discarded = |period: &Range<SystemTime>| {
             pending.state == PendingState::Discarded && pending.available_at.is_some_and(|at| period.contains(&at))
@@ -185,6 +207,8 @@ impl PendingFilter {
             && self.discarded_at.as_ref().is_none_or(was_discarded)
             && self.subject.as_deref().is_none_or(has_subject)
             && self.ordering_key.as_deref().is_none_or(has_key)
+            && self.priority.is_none_or(|wanted| wanted == pending.priority())
+            && self.tenant.as_deref().is_none_or(has_tenant)
             && self.error_group.as_deref().is_none_or(is_in_group)
             && self.error.as_deref().is_none_or(|text| has_error(pending, text))
     }

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use super::canceled_ids::warn_if_canceled;
-use super::running_handler::is_handled;
 use crate::error::{Error, ErrorKind, Result};
 use crate::follow_ups;
 use crate::message::ConsumerGroup;
+use crate::running_handler::is_handled;
 use crate::store::types::{Enqueued, NewMessage, PendingMessage};
 use crate::telemetry::meter;
 

@@ -9,7 +9,6 @@ pub(crate) mod dropped_enqueue;
 mod enqueue;
 pub(crate) mod id_conflicts;
 mod lease;
-pub(crate) mod running_handler;
 
 // Declared last, so that rustdoc lists the metrics methods of `Inbox` after the methods that they measure.
 #[cfg(any(feature = "metrics", feature = "metrics-0_24"))]

@@ -6,10 +6,12 @@
 mod cloud_event;
 pub(crate) mod encoding;
 pub(crate) mod invalid_value;
+mod json;
 mod outline;
 mod payload;
 
 pub use cloud_event::{CloudEvent, Envelope, NoEnvelope, declares_envelope, decode_attribute};
 pub use encoding::UTF_8_MARK;
+pub use json::decode_json;
 pub use outline::{outline_of_headers, outline_of_json};
 pub use payload::{json_problem, other_format, unmarked};

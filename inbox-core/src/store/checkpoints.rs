@@ -31,7 +31,7 @@ pub(crate) const CLOCK_PREFIX: &str = "clock";
 /// 2. **One winner.** If several swaps expect the same value, at most one succeeds.
 /// 3. **Lost commits change the timeline**, if a client could otherwise miss the loss. The
 ///    [timeline](CheckpointRows::timeline) is a value that every read returns, such as the server's identity and start
-///    time.
+///    time. The conformance suite cannot test this rule, so test it yourself with a restart and a failover.
 /// 4. **Only swaps delete rows.** Rows never expire, and a [purge](Upkeep::purge) leaves them alone.
 #[async_trait]
 pub trait Checkpoints: Send + Sync {

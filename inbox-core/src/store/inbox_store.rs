@@ -43,6 +43,20 @@ use crate::{Transactions, Upkeep};
 /// 9. **Accurate clock.** The store's clock is in UTC, is within ten minutes of the consumers' clocks, and runs at the
 ///    same speed. A store with any optional capability must keep timestamps with millisecond precision or better.
 ///
+/// # Check your database first
+///
+/// Before you write any Rust, answer these questions by experimenting with two open sessions:
+///
+/// | question | if you get it wrong |
+/// | --- | --- |
+/// | If another open transaction inserted the same key, does an `INSERT` wait, fail or succeed? | a message is lost or processed twice |
+/// | After an `INSERT` waits, does the transaction's next `SELECT` see the new record or an older snapshot? | a duplicate counts as new, or the claim fails forever |
+/// | After a unique violation, deadlock or timeout, can the transaction continue? Is it already rolled back? | changes commit without their record |
+/// | Which statements cause an implicit commit? | the record is stored, but some effects are not |
+/// | Does `COMMIT` return an error in a failed transaction? | an acknowledged message has no effects |
+/// | Is text compared exactly, including case and trailing spaces? | two consumer groups share their records |
+/// | If a future is dropped, in what state does the driver return the connection to the pool? | the next message runs in an old transaction |
+///
 /// # Synchronous replication
 ///
 /// If commits wait for a replica, a claim must also wait for that replica before it returns [`Claim::Duplicate`]. A

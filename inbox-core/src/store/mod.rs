@@ -19,6 +19,10 @@
 //! | migrations | [`schema_version`](Upkeep::schema_version), [`setup_with_progress`](Upkeep::setup_with_progress) |
 //! | **operator tools** | [`check`](Upkeep::check), [`groups`](Upkeep::groups), [`count_records`](Upkeep::count_records), [`count_old`](Upkeep::count_old), [`record_ages`](Upkeep::record_ages), and the methods of [`Pending`] that search and repair |
 //! | **performance only** | the methods outside [`Pending`] whose names end with `_batch`; [`begin_with_claim`](Transactions::begin_with_claim), [`can_begin_early`](Transactions::can_begin_early), [`commit_and_chain`](Transactions::commit_and_chain), [`enqueue`](Transactions::enqueue), [`listen`](Pending::listen), [`newest_record_age`](Upkeep::newest_record_age), [`visit_pending`](Pending::visit_pending) |
+//!
+//! Call [`try_rollback`] in `setup` and `check`, with [`ConsumerGroup::internal`](crate::ConsumerGroup::internal) as
+//! the group. [`try_tables`] also detects unsuitable tables. If the database stores times as numbers, convert them with
+//! [`to_ticks`], [`from_ticks`] and [`duration_to_ticks`].
 
 // One file per trait. Start reading at `inbox_store`.
 mod checkpoints;

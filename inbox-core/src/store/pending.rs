@@ -63,6 +63,20 @@ use crate::message::{ConsumerGroup, Key, Lease};
 ///    of 50 years. It may replace or omit NUL characters in text fields, and may keep an ordering key in its [stored
 ///    form](crate::stored_ordering_key). A delay or lease duration starts at the call that sets it. Unless it is zero,
 ///    it may be rounded up to a second.
+///
+/// # Indexes
+///
+/// Index waiting messages by group, [lane](PendingMessage::lane) and due time, and running messages without their lane.
+/// The built-in SQL stores save a dead letter that blocks its ordering key as a `waiting` row that never becomes due.
+///
+/// A dequeue must not scan past 100,000 messages that wait behind the first message of their ordering key. Flag them,
+/// and exclude flagged rows from the index of due messages. Clearing the flag in [`settle_batch`](Self::settle_batch)
+/// contends with every enqueue for that key, so leave the first unleased message unflagged, and check in
+/// [`take_batch`](Self::take_batch) whether its key is free.
+///
+/// A transaction that flags a message must also lock or write the message ahead of it. Otherwise, another transaction
+/// can settle that predecessor meanwhile, and the flag is never cleared. The conformance suite does not force this
+/// overlap, so test it as the repository's `tests/sql-stores/handover` does.
 #[async_trait]
 pub trait Pending: InboxStore {
     /// Stores messages of one group as pending in `tx`, which is called *parking* them. From then on, the store rather

@@ -60,7 +60,7 @@ impl TimerChange {
     /// Returns [`InvalidInput`](crate::ErrorKind::InvalidInput) if the timer has an id, an ordering key or a fairness
     /// key, or is too large.
     pub fn request(group: &ConsumerGroup, timer: Timer) -> Result<Self> {
-        if timer.id.is_some() || timer.message.ordering_key.is_some() || !timer.message.tenant.is_empty() {
+        if timer.id.is_some() || timer.message.ordering_key.is_some() || timer.message.has_own_tenant() {
             let why = "each run gets a new id, and the name as its ordering key; remove `.id(..)`, `.ordering_key(..)` \
                        and `.fairness_key(..)`";
             return Err(Error::invalid("request", &timer.name, why));

@@ -14,7 +14,6 @@
 mod set_and_cancel;
 
 pub(crate) mod change;
-pub(crate) mod handler_cancels;
 mod operators;
 pub(crate) mod slot;
 mod timer;

@@ -1,7 +1,6 @@
 //! Sets and cancels timers, requests runs, and cancels enqueued messages.
 
 use super::change::{Rest, TimerChange};
-use super::handler_cancels::Cancels;
 use super::{Cancellation, Timer};
 #[cfg(doc)]
 use crate::ErrorKind;
@@ -11,6 +10,7 @@ use crate::inbox::registry::wakeups::Wakeup;
 use crate::message::{Key, MessageId};
 use crate::pending::canceled_ids::remember_canceled;
 use crate::pending::dropped_enqueue::warn_if_dropped;
+use crate::running_handler::record_cancel;
 use crate::store::types::{Due, PendingMessage, Resolution};
 use crate::store::{EnqueueIn, InboxStore};
 
@@ -68,8 +68,11 @@ impl<S: InboxStore> Inbox<S> {
     ///   that run serves the delayed requests too.
     /// - Unlike with [`set_timer`](Self::set_timer), a later request does not postpone the run.
     ///
-    /// A run receives the payload, headers and priority of only one of its requests. Use the payload and headers only
-    /// to identify what to work on, and read the latest state from your database.
+    /// A run receives the payload and headers of only one of its requests. Use them only to identify what to work on,
+    /// and read the latest state from your database.
+    ///
+    /// A run gets the highest [priority](Timer::priority) among its requests, until it is due and enqueued. After that,
+    /// it keeps its priority, even if it serves a more urgent request while it waits for a worker.
     ///
     /// Runs use the job's name as their ordering key, so they never commit concurrently. Requests never block each
     /// other, and cannot be cancelled. Job names and timer names are separate namespaces.
@@ -147,7 +150,7 @@ impl<S: InboxStore> Inbox<S> {
             self.store.write_outcome_in(tx, &key, &outcome).await?;
             remember_canceled(key.clone());
         }
-        Cancels::record(key);
+        record_cancel(key);
         Ok(Cancellation::of(deleted.as_ref()))
     }
 

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{Message, MessageId, check_name};
-use crate::pending::running_handler::{handled_batch, handled_message};
+use crate::running_handler::{handled_batch, handled_message};
 use crate::store::types::{NewMessage, PendingMessage, PendingState, Priority};
 
 const MAX_NAME_BYTES: usize = 255;
@@ -29,7 +29,7 @@ pub struct Timer {
     pub(super) name: String,
     pub(super) id: Option<String>,
     /// The message, which gets its id when the timer is set.
-    pub(super) message: NewMessage,
+    pub(crate) message: NewMessage,
     pub(super) at: Option<SystemTime>,
 }
 
@@ -117,6 +117,13 @@ impl Timer {
     /// key](Self::ordering_key), and setting such a timer fails.
     pub fn fairness_key(mut self, key: impl AsRef<str>) -> Self {
         self.message = self.message.fairness_key(key);
+        self
+    }
+
+    /// Gives the timer's message the priority and the fairness key of `parent`, like [`NewMessage::inherit`]. A
+    /// [requested run](crate::Inbox::request_run) has an ordering key, so it gets only the priority.
+    pub fn inherit(mut self, parent: &Message) -> Self {
+        self.message = self.message.inherit(parent);
         self
     }
 

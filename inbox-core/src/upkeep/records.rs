@@ -35,7 +35,7 @@ impl<S: Upkeep> Inbox<S> {
 
     async fn set_up_on_safe_server(&self, setup: impl Future<Output = Result<()>>) -> Result<()> {
         match self.store.schema_version().await {
-            // A migration locks out the running version, so first make sure that this version can start.
+            // The older version cannot start after the migration, so first make sure that this version can.
             Ok(Some(version)) if version < SchemaVersion::CURRENT => require_durability(self.store()).await?,
             Err(error) if error.is_retryable() => return Err(error),
             _ => {}

@@ -8,6 +8,7 @@ mod constructors;
 mod content;
 mod deliveries;
 mod hostile;
+mod key_value;
 mod lease;
 mod logs;
 mod methods;

@@ -33,7 +33,7 @@ fn layer<S: Transactions>(store: S) -> IdempotencyLayer<S> {
     IdempotencyLayer::single_caller(Inbox::new(store, "api").unwrap())
 }
 
-fn instance<S: Transactions>(store: S, handler: MethodRouter) -> Router {
+pub(crate) fn instance<S: Transactions>(store: S, handler: MethodRouter) -> Router {
     Router::new().route("/orders", handler).layer(layer(store))
 }
 
@@ -58,7 +58,7 @@ fn held_payment() -> (MethodRouter, Arc<AtomicU32>, Arc<Semaphore>) {
 }
 
 /// Retries a payment on `other` while a current instance is making it, and again afterward.
-async fn assert_one_payment(store: RedisInbox, other: impl FnOnce(MethodRouter) -> Router) {
+pub(crate) async fn assert_one_payment(store: impl Transactions, other: impl FnOnce(MethodRouter) -> Router) {
     let (pay, payments, hold) = held_payment();
     let (client, other) = (start(&instance(store, pay.clone()), "a"), other(pay));
     eventually("the payment", async || payments.load(SeqCst) == 1).await;

@@ -162,7 +162,9 @@ impl Kafka {
         drop(assignment);
         let fetched = deliveries.into_iter().map(|(tenure, log_position, delivery)| {
             let (position, id) = (delivery.position, None);
-            let mut fetched = delivery.received.identify(&self.ids, Receipt { tenure, position, id });
+            let mut fetched = delivery
+                .block
+                .identify(delivery.index, &self.ids, Receipt { tenure, position, id });
             fetched.receipt.id = Some(fetched.message.id);
             fetched.deliveries = delivery.count;
             fetched.is_suspect = delivery.is_suspect;

@@ -119,6 +119,10 @@ impl Assignment {
     }
 
     fn retire(&mut self, name: &PartitionName, partition: Partition) {
+        // This tenure has nothing to report, and the previous one's checkpoint may still be open.
+        if partition.progress.floor().is_none() {
+            return;
+        }
         let revoked = RevokedPartition {
             progress: partition.progress,
             is_over: false,
@@ -237,7 +241,8 @@ impl Assignment {
                             }
                             break;
                         };
-                        limit.bytes = limit.bytes.saturating_sub(delivery.received.size());
+                        let size = delivery.block.records()[delivery.index].size;
+                        limit.bytes = limit.bytes.saturating_sub(size);
                         let log_position = delivery.offset.map(|position| LogPosition {
                             partition: Arc::clone(&name.text),
                             position,

@@ -30,11 +30,15 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// application to finish the messages that precede it.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How long a slow message can keep the memory of the acked messages in its block.
+const COMPACTION_INTERVAL: Duration = Duration::from_millis(250);
+
 pub(crate) struct Poller {
     client: BaseConsumer<MemberContext>,
     state: Arc<ConsumerState>,
     commit_interval: Duration,
     next_commit: NextCommit,
+    compacted_at: Instant,
     prefetcher: Prefetcher,
     monitor: Weak<FaultMonitor>,
     /// The gaps that we have already asked Kafka about, to learn whether their messages were deleted. We remember them
@@ -69,6 +73,7 @@ impl Poller {
             client,
             commit_interval,
             next_commit: NextCommit::By(Instant::now()),
+            compacted_at: Instant::now(),
             prefetcher: Prefetcher::new(),
             monitor,
             known_gaps: OwnedPartitions::new(),
@@ -136,6 +141,10 @@ impl Poller {
     }
 
     fn commit_and_notify(&mut self) {
+        if self.compacted_at.elapsed() >= COMPACTION_INTERVAL {
+            (self.state.assignment.lock().partitions_mut()).for_each(Partition::compact);
+            self.compacted_at = Instant::now();
+        }
         self.commit_if_due();
         if self.any_partition(Partition::has_undelivered) {
             self.state.has_messages.notify_one();

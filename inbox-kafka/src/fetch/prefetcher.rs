@@ -21,7 +21,7 @@ use super::member::MemberContext;
 use super::state::ConsumerState;
 use crate::delivery::assignment::{PartitionName, Tenure};
 use crate::delivery::partition::Partition;
-use crate::message::received::{BlockAllocator, Received};
+use crate::message::block::Block;
 
 /// Poll timeout while no new messages are buffered.
 const IDLE_WAIT: Duration = Duration::from_millis(50);
@@ -55,21 +55,18 @@ pub(crate) struct Prefetcher {
     /// paused if they are assigned to us again.
     paused: VecDeque<(String, i32)>,
     resumed_at: Instant,
-    blocks: BlockAllocator,
     /// Whether the last read emptied librdkafka's queue.
     has_drained: bool,
 }
 
 /// Consecutive messages from one partition, collected so that they can be buffered with a single lock acquisition.
 struct PartitionBatch {
-    topic: String,
-    number: i32,
+    block: Block,
     /// `None` if the partition is not assigned.
     tenure: Option<Tenure>,
     /// The unused part of this partition's [fair share](crate::delivery::assignment::Assignment::fair_share) of the
     /// buffer, in bytes.
     remaining_share: usize,
-    messages: Vec<(i64, Received)>,
 }
 
 impl PartitionBatch {
@@ -81,20 +78,17 @@ impl PartitionBatch {
             .by_name(topic, number)
             .map_or(0, |partition| partition.buffered_bytes());
         Self {
-            topic: topic.into(),
-            number,
+            block: Block::new(topic, number),
             tenure: assignment.tenure(topic, number),
             remaining_share: assignment.fair_share().saturating_sub(buffered),
-            messages: Vec::new(),
         }
     }
 
-    fn end(self, state: &ConsumerState) {
+    fn end(mut self, state: &ConsumerState) {
+        self.block.trim();
         let mut assignment = state.assignment.lock();
         if let Some(partition) = self.tenure.and_then(|tenure| assignment.by_tenure(tenure)) {
-            for (offset, received) in self.messages {
-                partition.receive(offset, received);
-            }
+            partition.receive(self.block);
         }
     }
 }
@@ -105,7 +99,6 @@ impl Prefetcher {
             filled_at: None,
             paused: VecDeque::new(),
             resumed_at: Instant::now(),
-            blocks: BlockAllocator::default(),
             has_drained: false,
         }
     }
@@ -162,16 +155,13 @@ impl Prefetcher {
                 self.has_drained = true;
                 break;
             };
-            if let Some(batch) =
-                last.take_if(|batch| batch.number != message.partition() || batch.topic != message.topic())
-            {
+            if let Some(batch) = last.take_if(|batch| !batch.block.accepts(&message)) {
                 batch.end(state);
             }
             let batch = last.get_or_insert_with(|| PartitionBatch::begin(state, &message));
-            let received = Received::new(&message, &mut self.blocks);
-            free_bytes = free_bytes.saturating_sub(received.memory());
-            batch.remaining_share = batch.remaining_share.saturating_sub(received.memory());
-            batch.messages.push((message.offset(), received));
+            let memory = batch.block.push(&message).memory();
+            free_bytes = free_bytes.saturating_sub(memory);
+            batch.remaining_share = batch.remaining_share.saturating_sub(memory);
             if free_bytes == 0 && !is_slow {
                 self.filled_at = Some(Instant::now());
                 break;
@@ -180,7 +170,7 @@ impl Prefetcher {
             // stop polling, even if the application takes no messages at all, because we would be evicted from the
             // group.
             if free_bytes == 0 && batch.remaining_share == 0 {
-                let name = (batch.topic.clone(), batch.number);
+                let name = (batch.block.topic.clone(), batch.block.partition);
                 client.pause(&list([&name]))?;
                 self.paused.push_back(name);
             }

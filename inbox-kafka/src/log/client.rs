@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use inbox_consumer::FetchLimit;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
+use rdkafka::message::BorrowedMessage;
 use rdkafka::metadata::{Metadata, MetadataTopic};
 use rdkafka::{ClientConfig, Message as _, Offset, TopicPartitionList};
 
@@ -15,7 +16,7 @@ use crate::connection::oauth::TokenProvider;
 use crate::delivery::assignment::PartitionName;
 use crate::error;
 use crate::fetch::member::MemberContext;
-use crate::message::received::{BlockAllocator, Received};
+use crate::message::block::Block;
 
 pub(crate) struct Query {
     pub(crate) partition: PartitionName,
@@ -26,7 +27,7 @@ pub(crate) struct Query {
 /// The messages that a [`Query`] read. Once their ids are extracted, the caller returns them as an
 /// [`Excerpt`](inbox_consumer::broker::Excerpt).
 pub(crate) struct RawExcerpt {
-    pub(crate) messages: Vec<(u64, Received)>,
+    pub(crate) messages: Block,
     pub(crate) end: u64,
     pub(crate) deleted: u64,
     pub(crate) log_end: u64,
@@ -74,15 +75,18 @@ impl PendingQuery<'_> {
     ///
     /// `bytes` is the total size read so far, including for other queries that run at the same time. Applying the byte
     /// limit to that total keeps many concurrent queries from using much more memory than one.
-    fn push(&mut self, offset: u64, received: Received, bytes: usize) -> bool {
+    fn push(&mut self, message: &BorrowedMessage<'_>, bytes: &mut usize) -> bool {
         let RawExcerpt { messages, end, .. } = self.found;
-        if offset >= self.until || (bytes > self.limit.bytes && !messages.is_empty()) {
+        let offset = message.offset().unsigned_abs();
+        *bytes += messages.push(message).size;
+        let count = messages.records().len();
+        if offset >= self.until || (*bytes > self.limit.bytes && count > 1) {
+            messages.pop();
             *end = offset.min(self.until);
             return true;
         }
-        messages.push((offset, received));
         *end = offset + 1;
-        *end == self.until || messages.len() >= self.limit.messages
+        *end == self.until || count >= self.limit.messages
     }
 }
 
@@ -115,7 +119,7 @@ impl ReadClient {
         // With `read_committed` isolation, the end offset is the start of the first open transaction, if there is one.
         let ends = self.offsets(queries, Offset::End, timeout)?;
         let empty_excerpt = |(query, (log_start, log_end)): (&&Query, (&u64, u64))| RawExcerpt {
-            messages: Vec::new(),
+            messages: Block::new(&query.partition.topic, query.partition.number),
             end: query.offsets.end,
             deleted: query.offsets.end.min(*log_start).saturating_sub(query.offsets.start),
             log_end,
@@ -169,7 +173,6 @@ impl ReadClient {
     fn collect(&self, mut pending: BTreeMap<i32, PendingQuery<'_>>, timeout: Duration) -> KafkaResult<()> {
         let mut bytes = 0;
         let mut deadline = Instant::now() + timeout;
-        let mut blocks = BlockAllocator::default();
         while !pending.is_empty() {
             let timed_out = KafkaError::MessageConsumption(RDKafkaErrorCode::OperationTimedOut);
             let wait = deadline.checked_duration_since(Instant::now()).ok_or(timed_out)?;
@@ -188,9 +191,7 @@ impl ReadClient {
             let Some(query) = pending.get_mut(&message.partition()) else {
                 continue;
             };
-            let received = Received::new(&message, &mut blocks);
-            bytes += received.size();
-            if query.push(message.offset().unsigned_abs(), received, bytes) {
+            if query.push(&message, &mut bytes) {
                 pending.remove(&message.partition());
             }
             deadline = Instant::now() + timeout;

@@ -55,7 +55,9 @@ impl Log for KafkaLog {
 
     async fn read(&self, partition: &str, positions: Range<u64>, limit: FetchLimit) -> Result<Excerpt> {
         let found = self.query_reader(partition, positions, limit).await?;
-        let messages = (found.messages.iter()).map(|(offset, received)| received.identify(&self.ids, *offset));
+        let records = found.messages.records().iter().enumerate();
+        let messages =
+            records.map(|(index, record)| found.messages.identify(index, &self.ids, record.offset.unsigned_abs()));
         let mut excerpt = Excerpt::new(messages.collect(), found.end);
         excerpt.deleted = found.deleted;
         let mut assignment = self.state.assignment.lock();

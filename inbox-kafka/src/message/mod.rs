@@ -1,6 +1,6 @@
 //! Conversion between inbox messages and Kafka records.
 
-pub(crate) mod received;
+pub(crate) mod block;
 
 use inbox_core::{Error, ErrorKind, Message, Result};
 use rdkafka::message::{Header, OwnedHeaders};

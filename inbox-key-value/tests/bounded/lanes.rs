@@ -101,8 +101,7 @@ async fn message_enqueued_while_its_predecessor_leaves_is_found_in_its_own_lane(
     Ok(())
 }
 
-/// A process of version 0.1 that outlives the migration can still finish a message without a lane. It writes hints only
-/// in the default lane.
+/// Version 0.1 wrote hints only in the default lane, also while it ran beside 0.2.0.
 #[tokio::test(start_paused = true)]
 async fn hint_in_the_default_lane_leads_to_a_successor_in_any_lane() -> Test {
     let inbox = open(Database::new(None)).await?;
@@ -125,9 +124,9 @@ async fn hint_in_the_default_lane_leads_to_a_successor_in_any_lane() -> Test {
     Ok(())
 }
 
-/// Version 0.1 requires the field `state`. If it could read a row, it would write it back without its lane and notes.
+/// Release 0.2.0 writes this field name too.
 #[tokio::test]
-async fn rows_lack_the_field_that_released_versions_require() -> Test {
+async fn rows_store_their_state_as_status() -> Test {
     let inbox = open(Database::new(None)).await?;
     add(&inbox, "first", "", None).await?;
     let messages = b"\x01billing\0m".to_vec()..b"\x01billing\0n".to_vec();

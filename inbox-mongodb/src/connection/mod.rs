@@ -11,8 +11,10 @@ use std::time::{Duration, Instant};
 use futures_util::TryStreamExt;
 use inbox_core::store::internal::{AcceptedRisks, ServerCheck};
 use mongodb::action::Aggregate;
-use mongodb::bson::Document;
-use mongodb::options::{CollectionOptions, ReadConcern, ReadPreference, SelectionCriteria, WriteConcern};
+use mongodb::bson::{Document, doc};
+use mongodb::options::{
+    CollectionOptions, ReadConcern, ReadPreference, SelectionCriteria, SessionOptions, WriteConcern,
+};
 use mongodb::{Collection, Database};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
@@ -108,4 +110,27 @@ pub(crate) async fn read<T: DeserializeOwned + Send + Sync + Unpin>(
 ) -> mongodb::error::Result<Vec<T>> {
     let cursor = aggregate(collection, index, pipeline).with_type::<T>().await?;
     cursor.try_collect().await
+}
+
+/// Like [`read`], but the whole result is from the collection's newest majority-committed snapshot.
+///
+/// With `majority`, a query that yields continues in a newer snapshot. It then misses or repeats a document whose index
+/// key has changed, as a pending message's does with its state.
+pub(crate) async fn read_snapshot<T: DeserializeOwned + Send + Sync + Unpin>(
+    collection: &Collection<Document>,
+    index: Index,
+    pipeline: Vec<Document>,
+) -> mongodb::error::Result<Vec<T>> {
+    // A router would choose the newest cluster time that it knows. That time can be before another client's commit, or
+    // never become majority-committed. The operation time of a `majority` read is the shard's commit point.
+    let mut probe = collection.client().start_session().await?;
+    collection.find_one(doc! { "_id": 0 }).session(&mut probe).await?;
+    let options = SessionOptions::builder().snapshot(true);
+    let options = options.snapshot_time(probe.operation_time()).build();
+    drop(probe);
+
+    let mut session = collection.client().start_session().with_options(options).await?;
+    let aggregate = aggregate(collection, index, pipeline).read_concern(ReadConcern::snapshot());
+    let mut cursor = aggregate.with_type::<T>().session(&mut session).await?;
+    cursor.stream(&mut session).try_collect().await
 }

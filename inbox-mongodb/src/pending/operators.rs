@@ -11,7 +11,7 @@ use mongodb::bson::{Bson, DateTime, Document, bson, doc};
 use serde::Deserialize;
 
 use super::{IDS_PER_COMMAND, READ, WRITE};
-use crate::connection::{Connection, read};
+use crate::connection::{Connection, read_snapshot};
 use crate::error::During;
 use crate::schema::record::Id;
 use crate::schema::row::{self, Row, RowMetadata, Stage, queue_of};
@@ -127,7 +127,7 @@ impl Connection {
             doc! { "$limit": i64::from(page.limit) },
             doc! { "$set": { "headers": if_small("$headers"), "payload": if_small("$payload") } },
         ];
-        let rows: Vec<Row> = read(&self.pending, BY_POSITION, pipeline).await.during(READ)?;
+        let rows: Vec<Row> = read_snapshot(&self.pending, BY_POSITION, pipeline).await.during(READ)?;
         let scanned = |row: Row| {
             Ok(Scanned {
                 is_whole: row.payload.is_some(),
@@ -146,7 +146,7 @@ impl Connection {
                 "_id": "$state", "messages": { "$sum": 1 }, "first_position": { "$min": "$position" },
             } },
         ];
-        let found: Vec<Count> = read(&self.pending, BY_POSITION, pipeline).await.during(READ)?;
+        let found: Vec<Count> = read_snapshot(&self.pending, BY_POSITION, pipeline).await.during(READ)?;
         let mut counts = PendingCounts::default();
         for state in PendingState::ALL {
             let stages = found.iter().filter(|count| count.stage.state() == state);
@@ -182,7 +182,7 @@ impl Connection {
             doc! { "$sort": { "length": -1, "first": 1 } },
             doc! { "$limit": i64::from(limit) },
         ];
-        let queues: Vec<Queue> = read(&self.pending, BY_QUEUE, pipeline).await.during(READ)?;
+        let queues: Vec<Queue> = read_snapshot(&self.pending, BY_QUEUE, pipeline).await.during(READ)?;
         let queue = |queue: Queue| KeyQueue {
             first: queue.first.0,
             length: queue.length,

@@ -23,7 +23,7 @@ pub(crate) const BY_QUEUE: Index = Index("by_queue");
 /// version needs no extra collection or privilege.
 pub(crate) const BY_POSITION: Index = Index("by_position_v4");
 const VERSION_PREFIX: &str = "by_position_v";
-/// The indexes of schema 3 that `setup` drops. A process of that version cannot dequeue without the first one.
+/// The indexes of schema 3 that `setup` drops.
 pub(crate) const OBSOLETE: [&str; 2] = ["by_time", "by_position_v3"];
 
 /// The name of an index.

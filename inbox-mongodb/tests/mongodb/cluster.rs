@@ -1,11 +1,11 @@
-//! Shard keys, and records on the shard of their effects.
+//! Shard keys, records on the shard of their effects, and reads through several routers.
 
-use inbox_core::{Checkpoints, ErrorKind, Inbox, Upkeep};
+use inbox_core::{Checkpoints, ErrorKind, Inbox, NewMessage, Transactions, Upkeep};
 use inbox_mongodb::mongodb::bson::{Bson, Uuid, doc};
 use inbox_mongodb::{MongoInbox, id_beside, stored_id};
 use inbox_test_servers::{MongoDbCluster, unique_name};
 
-use crate::place::{CLUSTER, HasRun, Place, WAIT, assert_says, id, open, process};
+use crate::place::{CLUSTER, HasRun, PATIENCE, Place, WAIT, assert_says, id, open, process};
 
 #[tokio::test]
 async fn wrong_shard_key_is_refused_before_and_after_setup() {
@@ -130,4 +130,32 @@ fn id_beside_an_owner_stays_the_same() {
         id_beside(id("acme"), id("order-17")).to_string(),
         "53e7c1d1-853d-5842-b499-0dfc50871e83"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn counts_see_the_commits_of_another_router_and_need_no_majority() {
+    let cluster = MongoDbCluster::start_with([3, 1], "");
+    let [first, second] = [0, 1].map(|router| format!("mongodb://{}/shop", cluster.router_addresses()[router]));
+    let admin = open(&first).await.client().database("admin");
+    let on_three_nodes = doc! { "enableSharding": "shop", "primaryShard": "shard0" };
+    admin.run_command(on_three_nodes).await.unwrap();
+    let (place, other) = (Place::at(first).await, MongoInbox::builder(open(&second).await));
+    let writer = place.inbox().await;
+    let reader = Inbox::new(other.build().unwrap(), "billing").unwrap();
+
+    for number in 1..=20 {
+        let (mut tx, message) = (
+            writer.store().begin().await.unwrap(),
+            NewMessage::new(number.to_string(), ""),
+        );
+        writer.enqueue(&mut tx, message.unwrap()).await.unwrap();
+        writer.store().commit(tx).await.unwrap();
+        assert_eq!(reader.count_pending().await.unwrap().waiting, number);
+    }
+
+    cluster.shard(0).stop_replication();
+    let only_on_the_primary = doc! { "insert": "effects", "documents": [{}], "writeConcern": { "w": 1 } };
+    place.database.run_command(only_on_the_primary).await.unwrap();
+    let counts = tokio::time::timeout(PATIENCE, writer.count_pending()).await;
+    assert_eq!(counts.unwrap().unwrap().waiting, 20);
 }

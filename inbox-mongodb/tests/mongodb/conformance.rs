@@ -11,11 +11,11 @@ use inbox_mongodb::{MongoInbox, MongoTx, mongodb};
 use crate::place::{PATIENCE, Place, open, write_effect};
 
 mod replica_set {
-    inbox_conformance::laws!(strict: crate::place::Place::in_replica_set().await);
+    inbox_conformance::laws!(crate::place::Place::in_replica_set().await);
 }
 
 mod cluster {
-    inbox_conformance::laws!(strict: crate::place::Place::in_cluster().await);
+    inbox_conformance::laws!(crate::place::Place::in_cluster().await);
 }
 
 /// The laws run a transaction again if its error is retryable.

@@ -1,5 +1,6 @@
-//! Takes and purges that want the same documents.
+//! Takes, purges and reads that want the same documents.
 
+use std::cell::Cell;
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -229,4 +230,38 @@ async fn purges_pass_over_the_records_that_another_transaction_has() {
     assert!(removed >= 500, "{removed}");
     other.abort_transaction().await.unwrap();
     assert_eq!(inbox.purge_with(purge, |_| ()).await.unwrap(), 600 - removed);
+}
+
+/// A query that yields continues in a newer snapshot, in which a message may have moved to an index range that the query
+/// has already read. A drain would then end with that message unpublished.
+#[tokio::test]
+async fn lists_and_counts_have_each_message_once_while_its_state_changes() {
+    const MESSAGES: usize = 200;
+    let server = MongoDb::start();
+    let place = Place::at(server.url("shop")).await;
+    let inbox = place.inbox().await;
+    enqueue(&inbox, MESSAGES, None).await;
+    let yield_always = doc! { "setParameter": 1, "internalQueryExecYieldIterations": 1 };
+    place.admin(yield_always).await.unwrap();
+
+    let has_ended = Cell::new(false);
+    let change = async {
+        for state in ["running", "waiting"].repeat(20) {
+            let (pending, update) = (place.collection("inbox_pending"), doc! { "$set": { "state": state } });
+            pending.update_many(doc! {}, update).await.unwrap();
+        }
+        has_ended.set(true);
+    };
+    let list = async {
+        while !has_ended.get() {
+            assert_eq!(inbox.list_pending(None, None, 1_000).await.unwrap().len(), MESSAGES);
+        }
+    };
+    let count = async {
+        while !has_ended.get() {
+            let counts = inbox.count_pending().await.unwrap();
+            assert_eq!(counts.waiting + counts.running, MESSAGES as u64);
+        }
+    };
+    tokio::join!(change, list, count);
 }

@@ -7,22 +7,17 @@ use super::{BY_TURN, IS_BEHIND, LANE_COLUMNS, Schema, VERSION_COMMENT, text};
 
 impl Schema {
     /// Returns the statement that migrates the pending table from the version `from` to the next.
-    ///
-    /// The step to version 4 leaves the comment alone. A running consumer of version 3 reads the comment after every
-    /// outage, and would exit if it found a newer version.
     pub(crate) fn migration(&self, from: SchemaVersion) -> String {
-        let changes = if from < SchemaVersion::V3 {
-            format!(
-                "ADD {IS_BEHIND},
-    ADD KEY by_turn (consumer_group, state, is_behind, available_at, position),
-    COMMENT = '{VERSION_COMMENT}{}'",
-                SchemaVersion::V3
-            )
+        let (changes, version) = if from < SchemaVersion::V3 {
+            let by_turn = "KEY by_turn (consumer_group, state, is_behind, available_at, position)";
+            (format!("ADD {IS_BEHIND},\n    ADD {by_turn}"), SchemaVersion::V3)
         } else {
             let columns = LANE_COLUMNS.join(",\n    ADD ");
-            format!("ADD {columns},\n    DROP KEY by_turn,\n    ADD {BY_TURN}")
+            let changes = format!("ADD {columns},\n    DROP KEY by_turn,\n    ADD {BY_TURN}");
+            (changes, SchemaVersion::CURRENT)
         };
-        format!("ALTER TABLE {}\n    {changes}", self.pending)
+        let pending = &self.pending;
+        format!("ALTER TABLE {pending}\n    {changes},\n    COMMENT = '{VERSION_COMMENT}{version}'")
     }
 
     /// Returns SQL that runs the [migrations](Self::migration) that the table still needs. It uses `PREPARE` because

@@ -9,8 +9,7 @@ use inbox_core::{ConsumerGroup, Key, MessageId, Result, SchemaVersion};
 use self::fragments::{is_message, literal};
 
 /// The pending table's `COMMENT` is this prefix followed by the schema version. We keep the version there because a
-/// comment changes atomically with the `ALTER TABLE`, and reading it needs no extra privilege. The comment of a
-/// [migrated](Schema::migration) table can lag behind its columns.
+/// comment changes atomically with the `ALTER TABLE`, and reading it needs no extra privilege.
 pub(crate) const VERSION_COMMENT: &str = "inbox schema version ";
 
 /// Lets the search for due messages skip those that are queued behind another with the same ordering key. The default
@@ -21,20 +20,13 @@ const IS_BEHIND: &str = "is_behind      BOOLEAN NOT NULL DEFAULT FALSE";
 ///
 /// - `due_lane` is the lane under which `by_turn` lists the message. It is empty for running and marked messages, so
 ///   that one index lookup finds those in all lanes.
-/// - `leased_token` and `lockout` stop consumers and relays of schema version 3 from dequeuing, because they would ignore
-///   lanes and leave outdated notes behind. Only their dequeue changes a running row's `token` but not its
-///   `leased_token`, so they can still claim, enqueue and finish their current messages.
-///
-/// `lockout` rejects a row by overflowing the greatest integer, and the server's error quotes the expression. Those
-/// consumers wait after that error. After a violated `CHECK` constraint, they would exit, together with the application's
-/// HTTP server. `leased_token` is nullable because MySQL evaluates `lockout` once before it applies the default.
-const LANE_COLUMNS: [&str; 5] = [
+/// - `leased_token` is the token of the last dequeue. Nothing reads it, but the tables of version 0.2.0 have a generated
+///   column, `lockout`, that rejects a dequeue which does not write it.
+const LANE_COLUMNS: [&str; 4] = [
     "lane           VARBINARY(255) NOT NULL DEFAULT (SPACE(0))",
     "notes          LONGTEXT NOT NULL DEFAULT (SPACE(0))",
     "due_lane       VARBINARY(255) AS (LEFT(lane, IF(state = 'waiting' AND is_behind = 0, 255, 0))) STORED",
     "leased_token   BIGINT DEFAULT (token)",
-    "lockout        BOOLEAN AS (~0 + (state = 'running' AND LENGTH('upgrade this program to schema version 4') > 0
-        AND available_at IS NOT NULL AND token NOT IN (0, leased_token)) > 0) STORED",
 ];
 
 const BY_TURN: &str = "KEY by_turn (consumer_group, state, is_behind, due_lane, available_at, position)";

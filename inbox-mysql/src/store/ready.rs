@@ -46,8 +46,8 @@ pub(crate) async fn read_version(store: &MySqlInbox, tx: &mut MySqlTx) -> Result
 pub(crate) fn version_of(table: &MySqlRow) -> Result<SchemaVersion> {
     let comment: Option<&str> = parse(table, 0)?;
     let number = comment.and_then(|comment| comment.strip_prefix(VERSION_COMMENT)?.parse().ok());
-    // The columns can be ahead of the comment. Version 2 never had one, tools that copy tables may drop it, and the
-    // migration to version 4 does not change it.
+    // The columns can be ahead of the comment. Version 2 never had one, tools that copy tables may drop it, and
+    // release 0.2.0 left it at 3 when it migrated a table.
     Ok(SchemaVersion::new(u32::max(number.unwrap_or(0), parse(table, 1)?)))
 }
 

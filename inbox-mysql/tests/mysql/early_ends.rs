@@ -143,7 +143,7 @@ async fn commit_after_a_rollback_may_have_effects() {
             raw_sql("COMMIT").execute(&mut **tx).await?;
             if fails { Err(sqlx::Error::RowNotFound) } else { Ok(()) }
         });
-        let error = outcome.await.unwrap_err();
+        let error = Box::pin(outcome).await.unwrap_err();
         assert_eq!(error.early_end(), Some(EarlyEnd::PartlyRolledBack), "{error}");
         assert!(error.may_have_effects(), "{error}");
     }

@@ -18,7 +18,6 @@ mod gateway;
 mod growth;
 mod lanes;
 mod limits;
-mod lockout;
 mod locks;
 mod managed;
 mod messages;

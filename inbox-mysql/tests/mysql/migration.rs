@@ -151,6 +151,30 @@ async fn migration_that_waits_reports_progress_lets_claims_pass_and_can_be_kille
     assert_eq!(database.number("SELECT COUNT(*) FROM inbox_pending").await, 6);
 }
 
+#[tokio::test]
+async fn new_and_migrated_tables_store_their_version_and_have_no_lockout() {
+    const COMMENT: &str = "SELECT COUNT(*) FROM information_schema.tables \
+                           WHERE table_schema = DATABASE() AND table_comment = 'inbox schema version 4'";
+    const LOCKOUT: &str =
+        "SELECT COUNT(*) FROM information_schema.columns WHERE table_schema = DATABASE() AND column_name = 'lockout'";
+    for data in ["DO 0", VERSION_2, include_str!("../fixtures/d99447e.sql")] {
+        let database = Database::new(1).await;
+        database.run(data).await;
+        database.inbox().await;
+        assert_eq!((database.number(COMMENT).await, database.number(LOCKOUT).await), (1, 0));
+    }
+}
+
+#[tokio::test]
+async fn table_that_release_0_2_migrated_is_current_without_setup() {
+    let database = Database::new(2).await;
+    database.run(include_str!("../fixtures/d95967ef.sql")).await;
+    database
+        .run("ALTER TABLE inbox_pending COMMENT = 'inbox schema version 3'")
+        .await;
+    assert_is_current(&MySqlInbox::new(database.pool.clone())).await;
+}
+
 /// Each step is one `ALTER TABLE`, so a migration can only stop between two of them.
 #[tokio::test]
 async fn migration_that_stopped_at_version_3_resumes() {

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use async_nats::jetstream::consumer::Info;
+use inbox_core::store::internal::LogThrottle;
 use tokio::time::Instant;
 
 const WARN_AFTER: Duration = Duration::from_secs(20);
@@ -17,7 +18,7 @@ pub(super) struct StallWarning {
     /// Set while pull requests get no response. Holds the state of the unacked messages, and the time since which that
     /// state has not changed.
     stall: Option<(AckWindow, Instant)>,
-    warned_at: Option<Instant>,
+    warnings: LogThrottle,
 }
 
 /// A snapshot of the consumer's unacked messages. We compare two snapshots to see whether any message was acked.
@@ -50,10 +51,9 @@ impl StallWarning {
             _ => Instant::now(),
         };
         self.stall = Some((window, since));
-        if since.elapsed() < WARN_AFTER || self.warned_at.is_some_and(|time| time.elapsed() < WARN_INTERVAL) {
+        if since.elapsed() < WARN_AFTER || !self.warnings.allows(WARN_INTERVAL) {
             return;
         }
-        self.warned_at = Some(Instant::now());
         let (stream, consumer, seconds) = (&info.stream_name, &info.name, since.elapsed().as_secs());
         tracing::warn!(
             code = "jetstream_pull_stalled",

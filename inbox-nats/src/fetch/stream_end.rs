@@ -83,7 +83,7 @@ async fn check(context: &Context, consumer: &PullConsumer) -> Option<()> {
             delivered,
             help = "Reset the durable consumer to stream sequence `position`, or to the time of the server's failure \
                     if anything was published since. Have producers resend the lost messages with the same ids. See \
-                    docs/src/runbooks/log-changed.md.",
+                    docs/src/runbooks/missing-effects.md.",
             "the JetStream stream lost messages, and the durable consumer is now past its end, so new messages will be \
              skipped"
         );

@@ -49,8 +49,8 @@ impl ConfirmedPositions {
                     confirmed = highest.position,
                     help = "Resend the lost messages with the same ids. The outbox skips ids that it already sent, so \
                             first delete only those ids' records with `inbox forget ID --group OUTBOX_GROUP`. See \
-                            docs/src/runbooks/log-changed.md. To survive power failures, set `sync_interval: always` \
-                            on the servers.",
+                            docs/src/runbooks/missing-effects.md. To survive power failures, set \
+                            `sync_interval: always` on the servers.",
                     "the JetStream stream lost published messages or was recreated; its sequence number fell from \
                      `confirmed` to `position`"
                 );

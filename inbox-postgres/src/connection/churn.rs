@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use inbox_core::store::internal::LogThrottle;
 use tokio::time::Instant;
 
 /// The period over which closures are counted, and the minimum interval between warnings.
@@ -19,7 +20,7 @@ const DEFAULT_POOL_SIZE: usize = 10;
 pub(crate) struct ChurnWarning {
     /// The latest closures, oldest first.
     closures: VecDeque<Instant>,
-    warned_at: Option<Instant>,
+    warnings: LogThrottle,
 }
 
 impl ChurnWarning {
@@ -31,10 +32,8 @@ impl ChurnWarning {
         if self.closures.len() <= threshold {
             return;
         }
-        let is_recent = |time: Instant| time.elapsed() < WINDOW;
         let oldest = self.closures.pop_front();
-        if oldest.is_some_and(is_recent) && !self.warned_at.is_some_and(is_recent) {
-            self.warned_at = Some(Instant::now());
+        if oldest.is_some_and(|time| time.elapsed() < WINDOW) && self.warnings.allows(WINDOW) {
             tracing::warn!(
                 code = "postgres_connection_churn",
                 help = "No data is at risk. If several migrations just ran, do nothing. Otherwise, ask the developers \

@@ -38,6 +38,7 @@ const MICROSECOND: Duration = Duration::from_micros(1);
 
 /// Runs a query on any connection.
 pub(crate) async fn rows<C: Connection>(conn: &mut C, query: Query<'_>) -> Result<Vec<Row>> {
+    query.debug_assert_complete();
     conn.query(query).await.map_err(error::from_statement::<C>)
 }
 

@@ -49,6 +49,7 @@ mod tokio_postgres;
 use std::borrow::Cow;
 use std::error::Error as StdError;
 use std::fmt;
+use std::sync::Arc;
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{BoxError, Error, ErrorKind, Result, async_trait};
@@ -312,6 +313,10 @@ pub struct Query<'a> {
     /// Whether to keep the prepared statement on the connection. If this is `false`, drivers should run the statement
     /// without a name, so that it also works with poolers that do not support prepared statements.
     pub prepared: bool,
+    /// The names of the arguments, if the statement names them.
+    names: Option<Arc<[&'static str]>>,
+    /// One bit for each named argument that has no value yet.
+    unset: u64,
 }
 
 impl<'a> Query<'a> {
@@ -324,7 +329,37 @@ impl<'a> Query<'a> {
             sql: ["/*NO LOAD BALANCE*/ ", sql.as_ref()].concat(),
             arguments: Vec::new(),
             prepared,
+            names: None,
+            unset: 0,
         }
+    }
+
+    /// Declares the names under which [`set`](Self::set) binds `$1`, `$2`, and so on.
+    pub(crate) fn with_names(mut self, names: &Arc<[&'static str]>) -> Self {
+        self.arguments = vec![NULL; names.len()];
+        self.unset = (1 << names.len()) - 1;
+        self.names = Some(Arc::clone(names));
+        self
+    }
+
+    /// Binds the argument with this name. Does nothing if the statement has none, so that one function can bind the
+    /// arguments of several statements.
+    pub(crate) fn set(self, name: &str, argument: impl Into<Value<'a>>) -> Self {
+        self.set_value(name, argument.into())
+    }
+
+    fn set_value(mut self, name: &str, value: Value<'a>) -> Self {
+        let names = self.names.as_deref().unwrap_or_default();
+        if let Some(index) = names.iter().position(|known| *known == name) {
+            self.arguments[index] = value;
+            self.unset &= !(1 << index);
+        }
+        self
+    }
+
+    /// Catches a misspelled or forgotten name, whose argument would be NULL.
+    pub(crate) fn debug_assert_complete(&self) {
+        debug_assert!(self.unset == 0, "unset: {:b} of {:?}", self.unset, self.names);
     }
 
     /// Creates a query that isn't kept as a prepared statement. Use this for rare queries, and for queries whose best

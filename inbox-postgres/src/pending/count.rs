@@ -9,10 +9,12 @@ use inbox_core::{ConsumerGroup, PendingCounts, Result};
 use super::PendingTable;
 use super::bounds::{Bounds, BoundsTracker};
 use super::row::state;
-use super::sql::bounds::MAX_STRAGGLERS;
-use super::sql::signatures::{count_row, oldest_row};
+use super::sql::rows::{count_row, oldest_row};
 use crate::connection::time;
 use crate::driver::{Pool, Query, Row};
+
+/// How many old messages a count looks up by id at most, so that its index scan can start after them.
+const MAX_STRAGGLERS: u16 = 1_000;
 
 /// Where a count starts its index scan, so that it can skip deleted rows.
 #[derive(Clone, Default)]
@@ -26,7 +28,9 @@ pub(super) struct CountStart {
 
 impl CountStart {
     fn bind<'a>(&self, query: Query<'a>) -> Query<'a> {
-        query.bind(self.stragglers.clone()).bind(self.bound)
+        query
+            .set("stragglers", self.stragglers.clone())
+            .set("since", self.bound)
     }
 }
 
@@ -38,7 +42,7 @@ impl<P: Pool> PendingTable<'_, P> {
         let rows = if let Some(bounds) = bounds {
             self.count_within(group, &bounds, tracker).await?
         } else {
-            let count = self.group_query(&self.sql.messages.count, group);
+            let count = self.group_query(&self.sql.operators.count, group);
             self.inspect(&self.db.setups.read_committed, count).await?
         };
         tracker.record_search(began.elapsed());
@@ -55,20 +59,23 @@ impl<P: Pool> PendingTable<'_, P> {
         let earlier = tracker.count_start.lock().clone();
         let earlier = earlier.filter(|start| start.timeline == bounds.timeline);
         let query = (earlier.unwrap_or_default()).bind(self.group_query(&self.sql.bounds.oldest, group));
+        let query = query.set("limit", i64::from(MAX_STRAGGLERS) + 1);
 
         let mut tx = self.db.begin_with(&self.db.setups.with_indexes).await?;
         let mut oldest = Vec::new();
-        for mut row in tx.rows(query.bind(bounds.settled)).await? {
+        for mut row in tx.rows(query.set("settled", bounds.settled)).await? {
             oldest.push((row.take(oldest_row::ID)?, row.take(oldest_row::CREATED_AT)?));
         }
-        let bound = oldest.get(MAX_STRAGGLERS).map_or(bounds.settled, |(_, time)| *time);
+        let bound = oldest
+            .get(usize::from(MAX_STRAGGLERS))
+            .map_or(bounds.settled, |(_, time)| *time);
         oldest.retain(|(_, time)| *time < bound);
         let start = CountStart {
             timeline: bounds.timeline.clone(),
             bound: Some(bound),
             stragglers: oldest.into_iter().map(|(id, _)| id).collect(),
         };
-        let query = start.bind(self.group_query(&self.sql.messages.count_within, group));
+        let query = start.bind(self.group_query(&self.sql.bounds.count_within_bounds, group));
         *tracker.count_start.lock() = Some(start);
         let rows = tx.rows(query).await?;
         tx.rollback().await?;

@@ -3,17 +3,16 @@
 
 use foldhash::{HashMap, HashMapExt, HashSet};
 use inbox_core::uuid::Uuid;
-use inbox_core::{Enqueued, Error, PendingMessage, Processed, Result, duration_to_micros};
+use inbox_core::{Enqueued, Error, PendingMessage, Processed, Result};
 
 use super::PendingTable;
 use super::cancellation::{CancelGuard, Cursor};
 use super::park::{Delayed, bind_all, chunks};
-use super::row::{bind_message, stored_key, text};
-use super::sql::enqueue::Enqueues;
-use super::sql::signatures::enqueued_row;
+use super::row::{bind_message, stored_key};
+use super::sql::rows::enqueued_row;
 use super::wakeup::Messages;
 use crate::claim::{MAX_ATTEMPTS, fingerprint};
-use crate::connection::{rows, single_row, ticks};
+use crate::connection::{rows, single_row};
 use crate::driver::{Connection, Pool, Query, Transaction};
 use crate::error;
 use crate::transaction::Identity;
@@ -38,8 +37,8 @@ impl<P: Pool> PendingTable<'_, P> {
     /// We skip the check for drivers with `QUEUES_STATEMENTS`, which only declare the cursor after a cancellation.
     fn cursor_for<T: Transaction>(&self, tx: &mut T, messages: &[Delayed<'_>]) -> Option<Cursor> {
         let statements = self.known_statements().filter(|_| !T::QUEUES_STATEMENTS)?;
-        let sql = statements.enqueue.cached()?.for_count(messages.len());
-        let query = self.db.query(self.state.size.tag(sql));
+        let statement = statements.enqueue(*statements.has_fingerprints.get()?, messages.len());
+        let query = self.db.query(self.state.size.tag(&statement.sql));
         let is_sent_on_first_poll = chunks(messages).ok()?.count() == 1 && tx.has_prepared(&query.sql);
         is_sent_on_first_poll.then_some(Cursor::NotNeeded)
     }
@@ -70,14 +69,14 @@ impl<P: Pool> PendingTable<'_, P> {
         identity: &mut Option<Identity>,
         mut unresolved: Vec<Delayed<'_>>,
     ) -> Result<HashMap<Uuid, Processed>> {
-        let sql = self.enqueue_sql(conn).await?;
+        let has_fingerprints = self.has_fingerprints(conn).await?;
         let group = &unresolved[0].0.group;
         let mut duplicates = HashMap::new();
         for attempt in 0..MAX_ATTEMPTS {
             // The first attempt skips ids that already have a pending row, and we expect to find their deduplication
             // records below. If another application has deleted such a record, we retry without skipping the id.
-            let query = self.group_query(sql.for_count(unresolved.len()), group);
-            let query = bind_messages(query, &unresolved).bind(i64::from(attempt == 0));
+            let query = self.group_query(self.sql.enqueue(has_fingerprints, unresolved.len()), group);
+            let query = bind_messages(query, &unresolved).set("skips_pending", i64::from(attempt == 0));
             let mut row = single_row(rows(conn, query).await.map_err(error::from_enqueue::<C>)?)?;
             Identity::remember(identity, &mut row)?;
             let new: HashSet<Uuid> = row.take::<Vec<Uuid>>(enqueued_row::NEW)?.into_iter().collect();
@@ -107,42 +106,32 @@ impl<P: Pool> PendingTable<'_, P> {
         Err(error::record_missing(&self.sql.names.table))
     }
 
-    /// Returns the enqueue statements for the records table, depending on whether it has a `fingerprint` column. Only
-    /// the first call queries the server.
-    async fn enqueue_sql<C: Connection>(&self, conn: &mut C) -> Result<&Enqueues> {
-        let sql = &self.sql.enqueue;
-        if let Some(known) = sql.cached() {
-            return Ok(known);
+    /// Returns whether the records table has a `fingerprint` column. Only the first call queries the server.
+    async fn has_fingerprints<C: Connection>(&self, conn: &mut C) -> Result<bool> {
+        if let Some(known) = self.sql.has_fingerprints.get() {
+            return Ok(*known);
         }
-        let mut found = rows(conn, Query::unprepared(&sql.count_fingerprints)).await?;
+        let mut found = rows(conn, Query::unprepared(&self.sql.insert.count_fingerprints.sql)).await?;
         let columns: i64 = found.pop().ok_or_else(|| self.sql.names.tables_missing())?.take(0)?;
-        Ok(sql.choose(columns > 0))
+        Ok(*self.sql.has_fingerprints.get_or_init(|| columns > 0))
     }
 }
 
-/// Binds `messages` to the enqueue query. The caller must bind the last argument: whether to skip ids that are already
-/// pending.
-///
-/// The query inserts the deduplication records in ascending id order, so that concurrent batches can't deadlock. It
-/// inserts the messages themselves in the caller's order.
+/// Binds the arguments of `enqueue_one` or `enqueue_batch`, except for `:skips_pending`.
 fn bind_messages<'q>(query: Query<'q>, messages: &[Delayed<'q>]) -> Query<'q> {
     let fingerprint = |pending: &PendingMessage| fingerprint(pending.delivery()).unwrap_or_default();
     if let [(pending, delay)] = *messages {
-        let message = &pending.message;
-        return bind_message(query, message)
-            .bind(duration_to_micros(delay))
-            .bind(message.published_at.map(ticks))
-            .bind(pending.ordering_key.as_deref().map(stored_key))
-            .bind(text(&pending.lane))
-            .bind(text(&pending.notes))
-            .bind(id(pending))
-            .bind(fingerprint(pending));
+        return bind_message(query, pending, delay)
+            .set("ordering_key", pending.ordering_key.as_deref().map(stored_key))
+            .set("fingerprint", fingerprint(pending));
     }
     let claims = messages.iter().map(|(pending, _)| (id(pending), fingerprint(pending)));
     let mut claims: Vec<_> = claims.collect();
     claims.sort_unstable();
     let (ids, fingerprints): (Vec<Uuid>, Vec<Uuid>) = claims.into_iter().unzip();
-    bind_all(query, messages).bind(ids).bind(fingerprints)
+    bind_all(query, messages)
+        .set("sorted_ids", ids)
+        .set("fingerprints", fingerprints)
 }
 
 const fn id(pending: &PendingMessage) -> Uuid {

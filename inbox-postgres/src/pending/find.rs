@@ -19,7 +19,9 @@ impl<P: Pool> PendingTable<'_, P> {
         keys: &[String],
     ) -> Result<Vec<String>> {
         let texts: Vec<String> = keys.iter().map(|key| stored_key(key)).collect();
-        let query = self.group_query(&self.sql.messages.blocked_keys, group).bind(texts);
+        let query = self
+            .group_query(&self.sql.ordering.blocked_keys, group)
+            .set("keys", texts);
         let blocked: HashSet<String> = values(tx.rows(query).await?)?;
         if blocked.is_empty() {
             return Ok(Vec::new());
@@ -29,7 +31,7 @@ impl<P: Pool> PendingTable<'_, P> {
     }
 
     pub(crate) async fn find(&self, key: &Key) -> Result<Option<PendingMessage>> {
-        let find = self.message_query(&self.sql.messages.find, key);
+        let find = self.message_query(&self.sql.operators.find, key);
         let rows = self.inspect(&self.db.setups.read_committed, find).await?;
         rows.into_iter().next().map(|row| read(row, key.group())).transpose()
     }
@@ -43,7 +45,7 @@ impl<P: Pool> PendingTable<'_, P> {
     ) -> Result<Vec<PendingMessage>> {
         let states = state.map_or(PendingState::ALL.to_vec(), |state| vec![state]);
         let states: Vec<String> = states.iter().map(|state| state.as_str().to_owned()).collect();
-        let list = self.group_query(&self.sql.messages.list, group).bind(states);
+        let list = self.group_query(&self.sql.operators.list, group).set("states", states);
         let list = bind_page(list, after, limit);
         let rows = self.inspect(&self.db.setups.in_index_order, list).await?;
         rows.into_iter().map(|row| read(row, group)).collect()
@@ -61,12 +63,12 @@ impl<P: Pool> PendingTable<'_, P> {
     }
 }
 
-/// Binds the keyset pagination arguments.
-///
-/// Run the query with the `in_index_order` settings, which disable sorting. With outdated statistics, the planner would
-/// otherwise expect few rows, and sort all of the group's messages for each page.
+/// Binds the arguments of `page`. Run the query with the `in_index_order` settings.
 pub(super) fn bind_page<'q>(query: Query<'q>, after: Option<&PendingMessage>, limit: u32) -> Query<'q> {
     let created_at = after.map_or(0, |last| ticks(last.created_at));
     let id = after.map_or(Uuid::nil(), |last| last.message.id.as_uuid());
-    query.bind(created_at).bind(id).bind(i64::from(limit))
+    query
+        .set("after_time", created_at)
+        .set("after_id", id)
+        .set("limit", i64::from(limit))
 }

@@ -1,5 +1,7 @@
 //! Lists a group's lanes, and binds the lanes of a dequeue.
 
+use std::time::Instant;
+
 use inbox_core::{ConsumerGroup, LaneQuota, Result};
 
 use super::PendingTable;
@@ -10,32 +12,35 @@ use crate::driver::{Pool, Query};
 
 impl<P: Pool> PendingTable<'_, P> {
     pub(crate) async fn lanes(&self, group: &ConsumerGroup, before: Option<&str>, limit: u32) -> Result<Vec<String>> {
-        let query = |sql| self.group_query(sql, group).bind(i64::from(limit));
-        let query = match before {
-            Some(before) => query(&self.sql.lanes.before).bind(text(before)),
-            None => query(&self.sql.lanes.last),
+        let tracker = &self.state.groups.of(group).tracker;
+        let bounds = tracker.bounds(self, group).await?;
+        let query = |sql| self.group_query(sql, group).set("limit", i64::from(limit));
+        let query = match (bounds.as_ref().and_then(|bounds| bounds.listing.as_ref()), before) {
+            (Some(bounds), _) => query(&self.sql.lanes.lanes_within_bounds).set_listing(bounds, before),
+            (None, Some(before)) => query(&self.sql.lanes.lanes_before).set("before", text(before)),
+            (None, None) => query(&self.sql.lanes.last_lanes),
         };
-        values(self.db.run_with(&self.db.setups.in_index_order, query).await?)
+        let began = Instant::now();
+        let rows = self.db.run_with(&self.db.setups.in_index_order, query).await?;
+        tracker.record_idle_search(began.elapsed());
+        values(rows)
     }
 }
 
 impl Query<'_> {
-    /// Binds the next three arguments: a lane's name, its quota, and the earliest due time to scan in it.
-    pub(super) fn bind_lane(self, LaneQuota { lane, quota }: &LaneQuota, bounds: Option<&Bounds>) -> Self {
-        let lowest = bounds.and_then(|bounds| bounds.of_lane(lane));
-        self.bind(text(lane)).bind(i64::from(*quota)).bind(lowest)
+    /// Binds the arguments of `one_lane`.
+    pub(super) fn set_lane(self, LaneQuota { lane, quota }: &LaneQuota, bounds: Option<&Bounds>) -> Self {
+        self.set("lane", text(lane))
+            .set("quota", i64::from(*quota))
+            .set("lane_floor", bounds.and_then(|bounds| bounds.of_lane(lane)))
     }
 
-    /// Like [`bind_lane`](Self::bind_lane), but binds arrays.
-    pub(super) fn bind_lanes(self, lanes: &[LaneQuota], bounds: Option<&Bounds>) -> Self {
-        let lowest = |asked: &LaneQuota| Some(bounds?.of_lane(&asked.lane)?.to_string());
-        self.bind(lanes.iter().map(|asked| text(&asked.lane)).collect::<Vec<_>>())
-            .bind(lanes.iter().map(|asked| asked.quota.to_string()).collect::<Vec<_>>())
-            .bind(
-                lanes
-                    .iter()
-                    .map(|asked| lowest(asked).unwrap_or_default())
-                    .collect::<Vec<_>>(),
-            )
+    /// Binds the arguments of `many_lanes`.
+    pub(super) fn set_lanes(self, lanes: &[LaneQuota], bounds: Option<&Bounds>) -> Self {
+        let column = |value: &dyn Fn(&LaneQuota) -> String| lanes.iter().map(value).collect::<Vec<_>>();
+        let floor = |asked: &LaneQuota| Some(bounds?.of_lane(&asked.lane)?.to_string());
+        self.set("lanes", column(&|asked| text(&asked.lane)))
+            .set("quotas", column(&|asked| asked.quota.to_string()))
+            .set("lane_floors", column(&|asked| floor(asked).unwrap_or_default()))
     }
 }

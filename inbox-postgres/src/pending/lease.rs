@@ -8,7 +8,7 @@ use inbox_core::{Acquired, ConsumerGroup, InFlight, Key, Lease, Result, duration
 
 use super::PendingTable;
 use super::row::attempt;
-use super::sql::signatures::acquired_row;
+use super::sql::rows::acquired_row;
 use crate::connection::values;
 use crate::driver::Pool;
 use crate::transaction::PostgresTx;
@@ -17,8 +17,8 @@ impl<P: Pool> PendingTable<'_, P> {
     pub(crate) async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
         let mut tx = self.db.begin_read_committed().await?;
         self.db.remember_session(&mut tx).await?;
-        let acquire = self.message_query(&self.sql.messages.acquire, key);
-        let leased = tx.rows(acquire.bind(duration_to_micros(lease))).await?;
+        let acquire = self.message_query(&self.sql.leases.acquire, key);
+        let leased = tx.rows(acquire.set("lease", duration_to_micros(lease))).await?;
         // Check whether the message has already been processed. This needs a separate statement with a new snapshot,
         // because the message's record may have been committed while the lease statement waited for a lock.
         let find = self.records.by_ids(key.group(), vec![key.id().as_uuid()]);
@@ -39,7 +39,7 @@ impl<P: Pool> PendingTable<'_, P> {
             }
             return Ok(Acquired::Leased(lease));
         }
-        let remaining = tx.rows(self.message_query(&self.sql.messages.remaining, key)).await?;
+        let remaining = tx.rows(self.message_query(&self.sql.leases.remaining, key)).await?;
         tx.rollback().await?;
         let remaining: Option<i64> = remaining.into_iter().next().map_or(Ok(None), |mut row| row.take(0))?;
         Ok(Acquired::InFlight(match remaining {
@@ -51,8 +51,8 @@ impl<P: Pool> PendingTable<'_, P> {
     }
 
     pub(crate) async fn renew(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
-        let renew = self.leases_query(&self.sql.messages.renew, group, leases);
-        let renew = renew.bind(duration_to_micros(duration));
+        let renew = self.leases_query(&self.sql.leases.renew, group, leases);
+        let renew = renew.set("lease", duration_to_micros(duration));
         let valid: HashSet<Uuid> = values(self.db.run_urgently(renew).await?)?;
         Ok(leases.iter().map(|lease| valid.contains(&lease.id.as_uuid())).collect())
     }
@@ -78,8 +78,8 @@ impl<P: Pool> PendingTable<'_, P> {
     pub(super) async fn undo_leases(&self, group: &ConsumerGroup, leases: &[Lease], interrupted: Vec<Uuid>) {
         let setup = format!("{}; SET LOCAL synchronous_commit = local", self.db.setups.with_indexes);
         let undo = self
-            .leases_query(&self.sql.update.undo, group, leases)
-            .bind(interrupted);
+            .leases_query(&self.sql.leases.undo, group, leases)
+            .set("interrupted", interrupted);
         if let Err(error) = self.db.run_with(&setup, undo).await {
             tracing::debug!(%group, %error, "cannot give back unused leases; they expire");
         }

@@ -30,7 +30,7 @@ pub(crate) use self::bounds::Cooldown;
 pub(crate) use self::cancellation::{CancelGuard, Cursor};
 use self::groups::Groups;
 pub(crate) use self::park::MAX_PAYLOAD_BYTES;
-use self::sql::Statements;
+use self::sql::{Statement, Statements};
 use self::wakeup::Wakeups;
 use crate::claim::Records;
 use crate::connection::{Spares, TableSize};
@@ -59,6 +59,19 @@ impl PendingTableState {
             size: TableSize::default(),
         }
     }
+
+    fn group_query<'a>(&self, statement: &Statement, group: &'a ConsumerGroup, prepared: bool) -> Query<'a> {
+        let query = Query::new(self.size.tag(&statement.sql), prepared);
+        query.with_names(&statement.arguments).set("group", group.as_str())
+    }
+}
+
+impl Query<'_> {
+    fn set_leases(self, leases: &[Lease]) -> Self {
+        let ids: Vec<Uuid> = leases.iter().map(|lease| lease.id.as_uuid()).collect();
+        let tokens: Vec<String> = leases.iter().map(|lease| lease.token.to_string()).collect();
+        self.set("ids", ids).set("tokens", tokens)
+    }
 }
 
 /// Operations on the pending table.
@@ -71,20 +84,17 @@ pub(crate) struct PendingTable<'s, P> {
 }
 
 impl<P: Pool> PendingTable<'_, P> {
-    /// Creates a query on the pending table, with the group bound as `$1`.
-    fn group_query<'a>(&self, sql: &str, group: &'a ConsumerGroup) -> Query<'a> {
-        self.db.query(self.state.size.tag(sql)).bind(group.as_str())
+    /// Creates a query on the pending table, and binds `:group`.
+    fn group_query<'a>(&self, statement: &Statement, group: &'a ConsumerGroup) -> Query<'a> {
+        self.state.group_query(statement, group, self.db.prepared)
     }
 
-    fn message_query<'a>(&self, sql: &str, key: &'a Key) -> Query<'a> {
-        self.group_query(sql, key.group()).bind(key.id().as_uuid())
+    fn message_query<'a>(&self, statement: &Statement, key: &'a Key) -> Query<'a> {
+        self.group_query(statement, key.group()).set("id", key.id().as_uuid())
     }
 
-    fn leases_query<'a>(&self, sql: &str, group: &'a ConsumerGroup, leases: &[Lease]) -> Query<'a> {
-        let ids: Vec<Uuid> = leases.iter().map(|lease| lease.id.as_uuid()).collect();
-        // Send the tokens as text, because drivers are only required to support `uuid[]` and `text[]` arrays.
-        let tokens: Vec<String> = leases.iter().map(|lease| lease.token.to_string()).collect();
-        self.group_query(sql, group).bind(ids).bind(tokens)
+    fn leases_query<'a>(&self, statement: &Statement, group: &'a ConsumerGroup, leases: &[Lease]) -> Query<'a> {
+        self.group_query(statement, group).set_leases(leases)
     }
 
     /// Runs an update with a `RETURNING` clause in its own transaction, and returns whether it changed a row.

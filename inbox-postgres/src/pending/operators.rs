@@ -12,7 +12,7 @@ use inbox_core::{
 use super::PendingTable;
 use super::find::bind_page;
 use super::row::{read, stored_key};
-use super::sql::signatures::{queue_row, scanned_row};
+use super::sql::rows::{queue_row, scanned_row};
 use crate::driver::{Pool, Row};
 
 fn micros(time: SystemTime) -> i64 {
@@ -22,8 +22,9 @@ fn micros(time: SystemTime) -> i64 {
 impl<P: Pool> PendingTable<'_, P> {
     pub(crate) async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
         let state = page.state.map(|state| state.as_str().to_owned());
-        let scan = self.group_query(&self.sql.operators.scan, group).bind(state);
-        let scan = bind_page(scan, page.after.map(|last| &last.pending), page.limit).bind(i64::from(page.whole_below));
+        let scan = self.group_query(&self.sql.operators.scan, group).set("state", state);
+        let scan = bind_page(scan, page.after.map(|last| &last.pending), page.limit)
+            .set("whole_below", i64::from(page.whole_below));
         let scanned = |mut row: Row| {
             Ok(Scanned {
                 is_whole: row.take::<i64>(scanned_row::IS_WHOLE)? == 1,
@@ -43,25 +44,27 @@ impl<P: Pool> PendingTable<'_, P> {
     ) -> Result<Vec<bool>> {
         let sql = &self.sql.operators;
         let ids: Vec<Uuid> = messages.iter().map(|one| one.seen.id.as_uuid()).collect();
-        // Send the numbers as text, because drivers are only required to support `uuid[]` and `text[]` arrays.
         let texts = |text: fn(&Amendment) -> Option<String>| -> Vec<String> {
             messages.iter().map(|one| text(one).unwrap_or_default()).collect()
         };
         let update = self
             .group_query(&sql.change, group)
-            .bind(ids.clone())
-            .bind(texts(|one| Some(one.seen.state.as_str().into())))
-            .bind(texts(|one| one.seen.token.map(|token| token.to_string())))
-            .bind(change.result().as_str())
-            .bind(texts(|one| one.due.map(|due| micros(due).to_string())))
-            .bind(texts(|one| one.notes.clone()))
-            .bind(texts(|one| one.blocks_key.then(|| "blocks".into())));
-        let setup = format!("{}; {}", self.db.setups.with_indexes, sql.lock);
+            .set("ids", ids.clone())
+            .set("states", texts(|one| Some(one.seen.state.as_str().into())))
+            .set("tokens", texts(|one| one.seen.token.map(|token| token.to_string())))
+            .set("new_state", change.result().as_str())
+            .set("due_times", texts(|one| one.due.map(|due| micros(due).to_string())))
+            .set("notes", texts(|one| one.notes.clone()))
+            .set("blocks", texts(|one| one.blocks_key.then(|| "blocks".into())));
+        let setup = format!("{}; {}", self.db.setups.with_indexes, sql.lock_for_changes.sql);
         let mut tx = self.db.begin_with(&setup).await?;
         let changed: Vec<Uuid> = tx.value(update).await?;
         if change == PendingChange::Discard && !changed.is_empty() {
-            tx.rows(self.group_query(&sql.unblock, group).bind(changed.clone()))
-                .await?;
+            tx.rows(
+                self.group_query(&self.sql.ordering.after_discard, group)
+                    .set("ids", changed.clone()),
+            )
+            .await?;
         }
         tx.commit().await?;
         let changed: HashSet<Uuid> = changed.into_iter().collect();
@@ -73,17 +76,17 @@ impl<P: Pool> PendingTable<'_, P> {
         let message = &repaired.message;
         let repair = self
             .message_query(&self.sql.operators.repair, &key)
-            .bind(repaired.state.as_str())
-            .bind(message.token)
-            .bind(message.headers.to_json())
-            .bind(&message.payload[..])
-            .bind(repaired.available_at.map(micros));
+            .set("state", repaired.state.as_str())
+            .set("token", message.token)
+            .set("headers", message.headers.to_json())
+            .set("payload", &message.payload[..])
+            .set("due_at", repaired.available_at.map(micros));
         self.change(repair).await
     }
 
     pub(crate) async fn queues(&self, group: &ConsumerGroup, key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
         let queues = self.group_query(&self.sql.operators.queues, group);
-        let queues = queues.bind(key.map(stored_key)).bind(i64::from(limit));
+        let queues = queues.set("key", key.map(stored_key)).set("limit", i64::from(limit));
         let queue = |mut row: Row| {
             Ok(KeyQueue {
                 first: MessageId::from_uuid(row.take(queue_row::FIRST)?)?,

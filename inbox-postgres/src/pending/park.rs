@@ -10,8 +10,7 @@ use inbox_core::{ConsumerGroup, Error, ErrorKind, Message, PendingMessage, Pendi
 
 use super::PendingTable;
 use super::row::{stored_key, text};
-use super::sql::messages::PARKED_TEXTS;
-use super::sql::signatures::parked_row;
+use super::sql::rows::parked_row;
 use crate::connection::ticks;
 use crate::driver::{Pool, Query};
 use crate::transaction::PostgresTx;
@@ -29,6 +28,27 @@ const ROW_BYTES: usize = 512;
 /// The maximum payload size. Larger payloads couldn't be backed up: PostgreSQL limits a value to 1 GB, and a dump
 /// writes two hex digits per byte.
 pub(crate) const MAX_PAYLOAD_BYTES: usize = 500_000_000;
+
+/// The `text[]` arguments of `batch` in `sql/insert.sql`, each with the default that `batch_values` gives to the elements
+/// that an array omits.
+const PARKED_TEXTS: [(&str, &str); 16] = [
+    ("state", "waiting"),
+    ("attempts", "0"),
+    ("token", "0"),
+    ("message_id", ""),
+    ("error", ""),
+    ("subject", ""),
+    ("origin", ""),
+    ("ordering_key", ""),
+    ("role", ""),
+    ("headers", "[]"),
+    ("payload_start", "0"),
+    ("payload_length", "0"),
+    ("delay", "0"),
+    ("published_at", ""),
+    ("lane", ""),
+    ("notes", ""),
+];
 
 impl<P: Pool> PendingTable<'_, P> {
     /// Inserts messages into the pending table, and returns for each message whether it was stored.
@@ -50,7 +70,7 @@ impl<P: Pool> PendingTable<'_, P> {
         group: &ConsumerGroup,
         messages: &[Delayed<'_>],
     ) -> Result<Vec<Uuid>> {
-        let query = bind_all(self.group_query(&self.sql.messages.park, group), messages);
+        let query = bind_all(self.group_query(&self.sql.insert.park, group), messages);
         let mut row = tx.row_with_identity(query).await?;
         self.state.size.set(row.take(parked_row::TABLE_SIZE)?);
         let parked: Vec<Uuid> = row.take(parked_row::IDS)?;
@@ -58,8 +78,8 @@ impl<P: Pool> PendingTable<'_, P> {
             // The insert flags a message `is_behind` if it follows another one with its ordering key, which hides it
             // from dequeues until its turn. But some message wasn't stored, so its followers could stay hidden forever.
             // Clear the flags.
-            let clear = self.group_query(&self.sql.messages.clear_hints, group);
-            tx.rows(clear.bind(parked.clone())).await?;
+            let clear = self.group_query(&self.sql.ordering.clear_hints, group);
+            tx.rows(clear.set("ids", parked.clone())).await?;
         }
         Ok(parked)
     }
@@ -89,9 +109,9 @@ pub(super) fn bind_all<'q>(query: Query<'q>, messages: &[Delayed<'_>]) -> Query<
     for &(pending, delay) in messages {
         columns.push(pending, delay);
     }
-    let mut query = query.bind(columns.ids).bind(columns.payloads);
-    query.arguments.extend(columns.texts.map(Into::into));
-    query
+    let query = query.set("ids", columns.ids).set("payloads", columns.payloads);
+    let texts = PARKED_TEXTS.iter().zip(columns.texts);
+    texts.fold(query, |query, ((name, _), column)| query.set(name, column))
 }
 
 pub(super) fn check_size(message: &Message) -> Result<()> {
@@ -163,5 +183,18 @@ fn number(number: Option<i64>) -> Cow<'static, str> {
         None => "".into(),
         Some(0) => "0".into(),
         Some(number) => number.to_string().into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::PARKED_TEXTS;
+
+    #[test]
+    fn statements_restore_the_defaults_that_an_array_omits() {
+        for (name, default) in PARKED_TEXTS {
+            let restored = format!("coalesce({name}, '{default}')");
+            assert!(include_str!("sql/insert.sql").contains(&restored), "{restored}");
+        }
     }
 }

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use inbox_core::store::Due;
-use inbox_core::{Error, ErrorKind, Key, PendingMessage, Result, duration_to_micros};
+use inbox_core::{Error, ErrorKind, Key, PendingMessage, Result};
 
 use super::PendingTable;
 use super::park::check_size;
-use super::row::{bind_message, read, text};
-use super::sql::signatures::replaced_row;
+use super::row::{bind_message, read};
+use super::sql::rows::replaced_row;
 use crate::connection::{rows, single_row, ticks};
 use crate::driver::{Connection, Pool, Query};
 use crate::transaction::Identity;
@@ -39,8 +39,12 @@ impl<P: Pool> PendingTable<'_, P> {
             };
             let previous = read(row, key.group())?;
             if let Some(ordering_key) = &previous.ordering_key {
-                let hand_over = table.group_query(&table.sql.replace.hand_over, key.group());
-                rows(conn, hand_over.bind(ordering_key.as_str()).bind(position)).await?;
+                let hand_over = table.group_query(&table.sql.ordering.after_removal, key.group());
+                rows(
+                    conn,
+                    hand_over.set("key", ordering_key.as_str()).set("position", position),
+                )
+                .await?;
             }
             return Ok(Some(previous));
         }
@@ -49,25 +53,16 @@ impl<P: Pool> PendingTable<'_, P> {
     }
 
     fn replace_query<'q>(&self, key: &'q Key, new: Option<(&'q PendingMessage, Due)>) -> Query<'q> {
-        let Some((
-            PendingMessage {
-                message, lane, notes, ..
-            },
-            due,
-        )) = new
-        else {
+        let Some((pending, due)) = new else {
             return self.message_query(&self.sql.replace.delete, key);
         };
         let (delay, time) = match due {
             Due::After(delay) => (delay, None),
             Due::At(time) => (Duration::ZERO, Some(ticks(time))),
         };
-        let query = self.message_query(&self.sql.replace.store, key).bind(message.token);
-        bind_message(query, message)
-            .bind(message.published_at.map(ticks))
-            .bind(duration_to_micros(delay))
-            .bind(time)
-            .bind(text(lane))
-            .bind(text(notes))
+        bind_message(self.group_query(&self.sql.replace.replace, key.group()), pending, delay)
+            .set("id", key.id().as_uuid())
+            .set("token", pending.message.token)
+            .set("due_at", time)
     }
 }

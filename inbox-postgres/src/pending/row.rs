@@ -1,13 +1,14 @@
 //! Converts between pending messages and table rows.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use inbox_core::{
-    ConsumerGroup, Headers, Message, MessageId, PendingMessage, PendingState, Result, stored_ordering_key,
+    ConsumerGroup, Headers, Message, MessageId, PendingMessage, PendingState, Result, duration_to_micros,
+    stored_ordering_key,
 };
 
-use super::sql::signatures::message_row;
-use crate::connection::time;
+use super::sql::rows::message_row;
+use crate::connection::{ticks, time};
 use crate::driver::{Query, Row};
 
 /// Replaces NUL characters, because PostgreSQL cannot store them.
@@ -57,9 +58,18 @@ pub(super) fn attempt(attempts: i64) -> u32 {
     u32::try_from(attempts.max(0)).unwrap_or(u32::MAX)
 }
 
-/// Binds the message's original id, subject, origin, headers and payload, in that order.
-pub(super) fn bind_message<'q>(query: Query<'q>, message: &'q Message) -> Query<'q> {
-    let texts = [&message.original_id, &message.subject, &message.origin];
-    let query = texts.into_iter().fold(query, |query, value| query.bind(text(value)));
-    query.bind(message.headers.to_json()).bind(&message.payload[..])
+/// Binds the columns of a message that is inserted by itself.
+pub(super) fn bind_message<'q>(query: Query<'q>, pending: &'q PendingMessage, delay: Duration) -> Query<'q> {
+    let message = &pending.message;
+    query
+        .set("id", message.id.as_uuid())
+        .set("message_id", text(&message.original_id))
+        .set("subject", text(&message.subject))
+        .set("origin", text(&message.origin))
+        .set("headers", message.headers.to_json())
+        .set("payload", &message.payload[..])
+        .set("published_at", message.published_at.map(ticks))
+        .set("delay", duration_to_micros(delay))
+        .set("lane", text(&pending.lane))
+        .set("notes", text(&pending.notes))
 }

@@ -6,13 +6,13 @@ use inbox_core::{ConsumerGroup, Key, Lease, PendingState, Result};
 
 use super::PendingTable;
 use super::row::state;
-use super::sql::signatures::{settled_batch_row, settled_row};
+use super::sql::rows::{settled_batch_row, settled_row};
 use crate::driver::Pool;
 use crate::transaction::{Identity, PostgresTx};
 
 impl<P: Pool> PendingTable<'_, P> {
     async fn settle_one(&self, tx: &mut PostgresTx<P>, key: &Key, token: i64) -> Result<Option<PendingState>> {
-        let settle = self.message_query(&self.sql.settle.one, key).bind(token);
+        let settle = self.message_query(&self.sql.settle.settle_one, key).set("token", token);
         let Some(mut row) = tx.rows(settle).await?.pop() else {
             return Ok(None);
         };
@@ -30,7 +30,7 @@ impl<P: Pool> PendingTable<'_, P> {
             let key = Key::new(group.clone(), lease.id);
             return Ok(vec![self.settle_one(tx, &key, lease.token).await?]);
         }
-        let deletion = self.leases_query(&self.sql.settle.batch, group, leases);
+        let deletion = self.leases_query(&self.sql.settle.settle_batch, group, leases);
         let mut row = tx.row_with_identity(deletion).await?;
         let running: Vec<Uuid> = row.take(settled_batch_row::RUNNING)?;
         let acquired: Vec<Uuid> = row.take(settled_batch_row::LEASED)?;

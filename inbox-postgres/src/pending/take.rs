@@ -1,4 +1,4 @@
-//! Dequeues due messages under a lease. The `sql::take` module explains how the queries find them.
+//! Dequeues due messages under a lease. `sql/take.sql` explains how the queries find them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,11 +14,8 @@ use super::backlog::QueueProbe;
 use super::bounds::Bounds;
 use super::groups::GroupState;
 use super::row::{read, text};
-use super::sql::LaneScans;
-use super::sql::signatures::{
-    HandOverArguments, HintsArguments, TakeArguments, WithoutKeysArguments, leased_row, probe_row, sweep_row, take_row,
-    without_keys_row,
-};
+use super::sql::rows::{leased_row, probe_row, sweep_row, take_row, without_keys_row};
+use super::sql::{LaneScans, Statement};
 use crate::connection::values;
 use crate::driver::{Pool, Query, Row};
 use crate::transaction::PostgresTx;
@@ -55,6 +52,16 @@ struct Search<'t> {
     due_lanes: Vec<usize>,
     /// What the last statement reported.
     has_named_lanes: bool,
+}
+
+impl Search<'_> {
+    fn set_limits<'q>(&self, query: Query<'q>) -> Query<'q> {
+        query
+            .set("limit", i64::from(self.take.limit))
+            .set("lease", duration_to_micros(self.take.lease))
+            .set("max_bytes", i64::try_from(self.take.bytes).unwrap_or(i64::MAX))
+            .set("lease_floor", self.bounds.as_ref().map(|bounds| bounds.running))
+    }
 }
 
 /// The result of one dequeue transaction.
@@ -193,19 +200,21 @@ impl<P: Pool> PendingTable<'_, P> {
         if leases.is_empty() {
             return Ok(Vec::new());
         }
-        let arguments = HandOverArguments {
-            keys: last_positions.keys().map(ToString::to_string).collect(),
-            last_positions: last_positions.values().map(ToString::to_string).collect(),
-            interrupted: round.interrupted(),
-            lane: text(&round.lane),
-            first_due_at: round.first_due_at,
-            has_bounds: i64::from(bounds.is_some()),
+        let statement = match bounds.and_then(|bounds| bounds.positions.as_ref()) {
+            Some(_) => &self.sql.hand_over_within_bounds,
+            None => &self.sql.hand_over,
         };
-        let query = |sql| arguments.bind(self.leases_query(sql, group, &leases));
-        let query = match bounds.and_then(|bounds| bounds.positions.as_deref()) {
-            Some(lowest) => query(&self.sql.take.hand_over_within_bounds).bind(lowest),
-            None => query(&self.sql.take.hand_over),
-        };
+        let (keys, last_positions): (Vec<_>, Vec<_>) = (last_positions.iter())
+            .map(|(key, position)| (key.to_string(), position.to_string()))
+            .unzip();
+        let query = self
+            .leases_query(statement, group, &leases)
+            .set("keys", keys)
+            .set("last_positions", last_positions)
+            .set("interrupted", round.interrupted())
+            .set("lane", text(&round.lane))
+            .set("front", round.first_due_at)
+            .set_floors(bounds);
         values(self.db.run_urgently(query).await?)
     }
 
@@ -254,20 +263,19 @@ impl<P: Pool> PendingTable<'_, P> {
         Ok(round)
     }
 
-    /// Creates a query for the statement that `choose` picks, and binds the group and the lanes.
+    /// Creates a query for the statement that `choose` picks, with the arguments of the whole dequeue.
     fn lanes_query<'g>(
         &self,
-        choose: impl Fn(&LaneScans) -> &str,
+        choose: fn(&LaneScans) -> &Statement,
         group: &'g ConsumerGroup,
         search: &Search<'_>,
     ) -> Query<'g> {
-        let (sql, bounds) = (&self.sql.take, search.bounds.as_deref());
-        match &search.take.lanes[..] {
-            [lane] => self.group_query(choose(&sql.one_lane), group).bind_lane(lane, bounds),
-            lanes => self
-                .group_query(choose(&sql.many_lanes), group)
-                .bind_lanes(lanes, bounds),
-        }
+        let bounds = search.bounds.as_deref();
+        let query = match &search.take.lanes[..] {
+            [lane] => (self.group_query(choose(&self.sql.one_lane), group)).set_lane(lane, bounds),
+            lanes => (self.group_query(choose(&self.sql.many_lanes), group)).set_lanes(lanes, bounds),
+        };
+        search.set_limits(query)
     }
 
     async fn probe(
@@ -277,8 +285,7 @@ impl<P: Pool> PendingTable<'_, P> {
         search: &mut Search<'_>,
     ) -> Result<QueueProbe> {
         let bounds = search.bounds.as_deref();
-        let query = self.lanes_query(|sql| &sql.probe, group, search);
-        let mut row = tx.row(query.bind_running(bounds)).await?;
+        let mut row = tx.row(self.lanes_query(|sql| &sql.probe, group, search)).await?;
         let numbers: String = row.take(probe_row::DUE_LANES)?;
         let index = |number: &str| number.parse::<usize>().ok()?.checked_sub(1);
         search.due_lanes = numbers.split(' ').filter_map(index).collect();
@@ -309,18 +316,9 @@ impl<P: Pool> PendingTable<'_, P> {
         let query = if state == PendingState::Waiting {
             self.lanes_query(|sql| &sql.waiting_without_keys, group, search)
         } else {
-            self.group_query(&self.sql.take.interrupted_without_keys, group)
-                .bind_lane(&NO_LANE, None)
+            search.set_limits(self.group_query(&self.sql.take.interrupted_without_keys, group))
         };
-        let take = search.take;
-        let arguments = WithoutKeysArguments {
-            limit: i64::from(take.limit),
-            lease_micros: duration_to_micros(take.lease),
-            max_bytes: i64::try_from(take.bytes).unwrap_or(i64::MAX),
-        };
-        let mut rows = tx
-            .rows(arguments.bind(query).bind_running(search.bounds.as_deref()))
-            .await?;
+        let mut rows = tx.rows(query).await?;
         let mut round = Round::default();
         if let Some(first) = rows.first_mut() {
             self.state.size.set(first.take(without_keys_row::TABLE_SIZE)?);
@@ -390,18 +388,18 @@ impl<P: Pool> PendingTable<'_, P> {
         if earlier > 0 && (limit == 0 || bytes >= take.bytes) {
             return Ok(false);
         }
-        let arguments = TakeArguments {
-            limit: i64::from(limit),
-            per_key: i64::from(take.per_key.min(limit).max(1)),
-            lease_micros: duration_to_micros(take.lease),
-            skipped_keys: search.busy.clone(),
-            max_bytes: i64::try_from(take.bytes - bytes).unwrap_or(i64::MAX),
-            scan_limit: search.scan_limit,
+        let query = |statement| {
+            let query = self.group_query(statement, group);
+            query.set_lane(lane, bounds).set_floors(bounds)
         };
-        let query = |sql| self.group_query(sql, group).bind_lane(lane, bounds);
-        let mut rows = tx
-            .rows(arguments.bind(query(&self.sql.take.take)).bind_bounds(bounds))
-            .await?;
+        let dequeue = query(&self.sql.take.take)
+            .set("limit", i64::from(limit))
+            .set("per_key", i64::from(take.per_key.min(limit).max(1)))
+            .set("lease", duration_to_micros(take.lease))
+            .set("busy_keys", search.busy.clone())
+            .set("max_bytes", i64::try_from(take.bytes - bytes).unwrap_or(i64::MAX))
+            .set("scan_limit", search.scan_limit);
+        let mut rows = tx.rows(dequeue).await?;
         // Every row repeats the summary columns, so read them from the first.
         let Some(summary) = rows.first_mut() else {
             return Ok(false);
@@ -425,8 +423,8 @@ impl<P: Pool> PendingTable<'_, P> {
         let mut hinted = 0;
         let tolerated = i64::try_from((round.taken.len() - earlier) * SKIPPED_PER_MESSAGE).unwrap_or(i64::MAX);
         if unhinted >= MIN_SKIPPED_FOR_HINTS.max(tolerated) {
-            let query = HintsArguments { scan_limit: scanned }.bind(query(&self.sql.take.set_hints));
-            hinted = tx.value(query.bind_bounds(bounds)).await?;
+            let set_hints = query(&self.sql.ordering.set_hints).set("scan_limit", scanned);
+            hinted = tx.value(set_hints).await?;
         }
         // If we hit the scan limit, there may be runnable messages beyond it, which later lanes must not overtake. If we
         // set `is_behind` flags, we locked messages to do so, and a concurrent dequeue may have skipped them. Either case
@@ -448,8 +446,10 @@ impl<P: Pool> PendingTable<'_, P> {
         let Some(first_key) = backlog.lock().start_sweep() else {
             return Ok(false);
         };
-        let query = self.group_query(&self.sql.take.sweep, group);
-        let mut row = tx.row(query.bind(first_key).bind(KEYS_PER_SWEEP)).await?;
+        let query = self.group_query(&self.sql.ordering.sweep, group);
+        let mut row = tx
+            .row(query.set("first_key", first_key).set("limit", KEYS_PER_SWEEP))
+            .await?;
         let next_key = row.take::<Option<String>>(sweep_row::NEXT_KEY)?.unwrap_or_default();
         let has_repaired = row.take::<i64>(sweep_row::CLEARED_HINTS)? > 0;
         backlog.lock().end_sweep(next_key, has_repaired);

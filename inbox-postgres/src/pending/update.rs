@@ -8,7 +8,7 @@ use inbox_core::{AfterUpdate, ConsumerGroup, Lease, Result, Update, duration_to_
 
 use super::PendingTable;
 use super::row::text;
-use super::sql::signatures::updated_row;
+use super::sql::rows::updated_row;
 use crate::driver::Pool;
 
 impl<P: Pool> PendingTable<'_, P> {
@@ -16,15 +16,19 @@ impl<P: Pool> PendingTable<'_, P> {
         let leases: Vec<Lease> = updates.iter().map(Update::lease).collect();
         let column = |value: fn(&Update) -> String| updates.iter().map(value).collect::<Vec<_>>();
         let query = self
-            .leases_query(&self.sql.update.batch, group, &leases)
-            .bind(column(|update| ending(update.then).0.into()))
-            .bind(column(|update| duration_to_micros(ending(update.then).1).to_string()))
-            .bind(column(|update| {
-                assign(update.attempts.map(|number| number.to_string()).as_deref())
-            }))
-            .bind(column(|update| assign(update.error.as_deref())))
-            .bind(column(|update| assign(update.notes.as_deref())))
-            .bind(column(|update| assign(update.lane.as_deref())));
+            .leases_query(&self.sql.leases.update, group, &leases)
+            .set("endings", column(|update| ending(update.then).0.into()))
+            .set(
+                "delays",
+                column(|update| duration_to_micros(ending(update.then).1).to_string()),
+            )
+            .set(
+                "attempts",
+                column(|update| assign(update.attempts.map(|number| number.to_string()).as_deref())),
+            )
+            .set("errors", column(|update| assign(update.error.as_deref())))
+            .set("notes", column(|update| assign(update.notes.as_deref())))
+            .set("lanes", column(|update| assign(update.lane.as_deref())));
 
         let mut tx = self.db.begin_with(&self.db.setups.with_indexes).await?;
         let mut valid = HashSet::with_capacity(updates.len());

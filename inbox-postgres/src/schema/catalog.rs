@@ -18,7 +18,7 @@ pub(crate) const ROW_SECURITY_REMEDY: &str =
 /// Returns a query for the schema version, which is NULL if the inbox is not set up.
 ///
 /// The table comment is only used to detect newer versions. Known versions are recognized by their table structure,
-/// because a dump can omit comments, and because the migration to version 4 leaves the comment alone.
+/// because a dump can omit comments, and because release 0.2.0 left the comment at 3 when it migrated a table.
 pub(crate) fn schema_version(names: &Names) -> String {
     format!(
         "SELECT CASE WHEN {saved} > {current} THEN {saved}

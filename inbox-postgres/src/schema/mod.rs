@@ -5,7 +5,7 @@ pub(crate) mod catalog;
 use inbox_core::{Error, ErrorKind, Result, check_name};
 
 /// Object names, quoted for use in SQL. Table names are schema-qualified if a schema is set.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub(crate) struct Names {
     pub(crate) schema: Option<String>,
     /// The records table.

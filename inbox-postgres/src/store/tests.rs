@@ -36,24 +36,9 @@ fn compare(concern: &str, parts: &[(&str, &dyn Debug)]) {
 async fn statements_are_those_of_the_snapshots() {
     let pool = sqlx::PgPool::connect_lazy("postgres://localhost/unused").unwrap();
     let PostgresInbox { db, parts, .. } = PostgresInbox::builder(pool).sql_functions(true).build().unwrap();
-    let sql = &parts.pending.sql;
     compare("claim", &[("claim", &parts.records.sql)]);
     compare("checkpoints", &[("checkpoints", &parts.checkpoints.sql)]);
-    compare(
-        "pending",
-        &[
-            ("messages", &sql.messages),
-            ("enqueue", &sql.enqueue),
-            ("replace", &sql.replace),
-            ("take", &sql.take),
-            ("settle", &sql.settle),
-            ("update", &sql.update),
-            ("lanes", &sql.lanes),
-            ("outcome", &sql.outcome),
-            ("operators", &sql.operators),
-            ("bounds", &sql.bounds),
-        ],
-    );
+    compare("pending", &[("pending", &parts.pending.sql)]);
     compare(
         "upkeep",
         &[

@@ -63,7 +63,7 @@ async fn signal(spares: &Spares, sql: String, identity: Identity) {
             %error,
             help = "`error` says why PostgreSQL did not stop it. If messages are stuck, find the statement in \
                     `pg_stat_activity`, and end its session with `pg_terminate_backend`, which rolls back its \
-                    transaction. See docs/src/runbooks/locked-row.md.",
+                    transaction. See docs/src/runbooks/store-unavailable.md.",
             "could not stop a canceled handler's SQL statement; it keeps its locks until it ends, which can delay \
              messages"
         ),

@@ -66,6 +66,7 @@ impl<P: Pool> Database<P> {
     /// Runs a query in its own transaction. If the pool has no connection to offer within [`POOL_TIMEOUT`], uses a
     /// dedicated connection outside the pool.
     pub(crate) async fn run_urgently(&self, query: Query<'_>) -> Result<Vec<Row>> {
+        query.debug_assert_complete();
         let setup = self.setups.defaults.lower_to(self.own_idle_limit) + &self.setups.with_indexes;
         let mut single = SingleQuery {
             setup: &setup,

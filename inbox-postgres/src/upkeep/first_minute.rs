@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use super::Maintenance;
 use crate::driver::{Pool, Query};
 use crate::pending::Cooldown;
-use crate::pending::sql::bounds::oldest_xid_row;
+use crate::pending::sql::rows::oldest_xid_row;
 use crate::transaction::PostgresTx;
 
 /// If the search for a group's oldest record takes this long, it had to skip many index entries, such as those of
@@ -54,7 +54,7 @@ impl<P: Pool> Maintenance<'_, P> {
     async fn find_first_minute(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup) -> Result<Option<i64>> {
         let minutes = &self.state.first_minutes.0;
         let known = minutes.lock().remove(group);
-        let mut row = tx.row(self.db.query(&self.messages.sql.bounds.oldest_xid)).await?;
+        let mut row = tx.row(self.db.query(&self.messages.sql.bounds.oldest_xid.sql)).await?;
         let timeline: String = row.take(oldest_xid_row::TIMELINE)?;
         let oldest_xid: Option<String> = row.take(oldest_xid_row::OLDEST_XID)?;
         if oldest_xid.is_none() || !self.has_purge_index(tx).await? {

@@ -8,7 +8,7 @@ use inbox_core::{
 };
 
 use super::Maintenance;
-use super::sql::setup::{HANDLER_WAIT, SETUP_LOCK, Step};
+use super::sql::setup::{SETUP_LOCK, Step};
 use crate::connection::single_row;
 use crate::driver::{Connection, Pool, Query};
 use crate::error;
@@ -18,14 +18,11 @@ use crate::transaction::PostgresTx;
 /// therefore waits briefly, backs off to let them through, and retries with a doubled timeout.
 ///
 /// The maximum exceeds one second, because autovacuum only gives up its lock after it has blocked us for that long.
-/// A step that waits for handlers keeps doubling up to [`HANDLER_WAIT`].
 const MIN_LOCK_WAIT: Duration = Duration::from_millis(50);
 const MAX_LOCK_WAIT: Duration = Duration::from_millis(1_500);
 
 /// How long a setup step keeps retrying for its locks without making progress.
 const STEP_TIMEOUT: Duration = Duration::from_mins(1);
-/// Allows one attempt with the full [`HANDLER_WAIT`], which starts after about 70 seconds.
-const HANDLER_STEP_TIMEOUT: Duration = Duration::from_secs(100);
 const INDEX_STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Progress<'a> = &'a (dyn Fn(SetupProgress) + Send + Sync);
@@ -87,22 +84,12 @@ impl<P: Pool> Maintenance<'_, P> {
     /// Runs the steps that this database needs.
     async fn migrate(&self, progress: Progress<'_>) -> Result<()> {
         for step in &self.state.setup.steps {
-            let timeout = if step.waits_for_handlers {
-                HANDLER_STEP_TIMEOUT
-            } else {
-                STEP_TIMEOUT
-            };
-            self.complete(step, timeout, progress).await?;
+            self.complete(step, STEP_TIMEOUT, progress).await?;
         }
         Ok(())
     }
 
     async fn complete(&self, step: &Step, timeout: Duration, progress: Progress<'_>) -> Result<()> {
-        let (max_lock_wait, advice) = if step.waits_for_handlers {
-            (HANDLER_WAIT, "pause or stop the old consumers, ")
-        } else {
-            (MAX_LOCK_WAIT, "")
-        };
         let mut done = 0;
         let mut lock_wait = MIN_LOCK_WAIT;
         let mut last_advance = Instant::now();
@@ -117,15 +104,15 @@ impl<P: Pool> Maintenance<'_, P> {
                 Err(error) if !matches!(error.kind(), ErrorKind::Busy | ErrorKind::Conflict) => return Err(error),
                 Err(error) if last_advance.elapsed() > timeout => {
                     let message = format!(
-                        "setup could not lock a table for {}; {advice}end long transactions, such as a backup, \
-                         and run it again",
+                        "setup could not lock a table for {}; stop any older version of the program, end long \
+                         transactions, such as a backup, and run it again",
                         step.name
                     );
                     return Err(Error::new(ErrorKind::Busy, message).with_source(error));
                 }
                 Err(_) => {
-                    tokio::time::sleep(2 * lock_wait.min(MAX_LOCK_WAIT)).await;
-                    lock_wait = max_lock_wait.min(2 * lock_wait);
+                    tokio::time::sleep(2 * lock_wait).await;
+                    lock_wait = MAX_LOCK_WAIT.min(2 * lock_wait);
                 }
             }
         }

@@ -10,14 +10,14 @@ use crate::support::fixture::{Schema, Setting};
 mod with_defaults {
     use super::*;
 
-    inbox_conformance::laws!(strict: Schema::<PgPool>::on(postgres_url(), Setting::default()).await);
+    inbox_conformance::laws!(Schema::<PgPool>::on(postgres_url(), Setting::default()).await);
 }
 
 mod not_waiting_at_serializable {
     use super::*;
 
     inbox_conformance::laws!(
-        strict: Schema::<PgPool>::on(
+        Schema::<PgPool>::on(
             postgres_url(),
             Setting {
                 wait: WaitPolicy::DontWait,
@@ -33,7 +33,7 @@ mod through_pgbouncer {
     use super::*;
 
     inbox_conformance::laws!(
-        strict: Schema::<PgPool>::on(
+        Schema::<PgPool>::on(
             postgres_url(),
             Setting {
                 pooler: true,
@@ -48,7 +48,7 @@ mod with_hash_partitions {
     use super::*;
 
     inbox_conformance::laws!(
-        strict: Schema::<PgPool>::on(
+        Schema::<PgPool>::on(
             postgres_url(),
             Setting {
                 partitions: Some(4),
@@ -63,7 +63,7 @@ mod with_strict_transactions {
     use super::*;
 
     inbox_conformance::laws!(
-        strict: Schema::<PgPool>::on(
+        Schema::<PgPool>::on(
             postgres_url(),
             Setting {
                 is_strict: true,
@@ -78,7 +78,7 @@ mod with_two_phase_triggers {
     use super::*;
 
     inbox_conformance::laws!(
-        strict: Schema::<PgPool>::on(
+        Schema::<PgPool>::on(
             postgres_url(),
             Setting {
                 has_two_phase_triggers: true,
@@ -94,7 +94,7 @@ mod sqlx_0_8 {
     use super::*;
     use crate::support::driver::OlderSqlx;
 
-    inbox_conformance::laws!(strict: Schema::<OlderSqlx>::on(postgres_url(), Setting::default()).await);
+    inbox_conformance::laws!(Schema::<OlderSqlx>::on(postgres_url(), Setting::default()).await);
 }
 
 #[cfg(feature = "tokio-postgres")]
@@ -103,7 +103,7 @@ mod tokio_postgres {
 
     use super::*;
 
-    inbox_conformance::laws!(strict: Schema::<Pool>::on(postgres_url(), Setting::default()).await);
+    inbox_conformance::laws!(Schema::<Pool>::on(postgres_url(), Setting::default()).await);
 }
 
 #[cfg(feature = "sea-orm")]
@@ -112,7 +112,7 @@ mod sea_orm {
 
     use super::*;
 
-    inbox_conformance::laws!(strict: Schema::<DatabaseConnection>::on(postgres_url(), Setting::default()).await);
+    inbox_conformance::laws!(Schema::<DatabaseConnection>::on(postgres_url(), Setting::default()).await);
 }
 
 #[cfg(feature = "diesel-async")]
@@ -122,5 +122,5 @@ mod diesel_async {
 
     use super::*;
 
-    inbox_conformance::laws!(strict: Schema::<Pool<AsyncPgConnection>>::on(postgres_url(), Setting::default()).await);
+    inbox_conformance::laws!(Schema::<Pool<AsyncPgConnection>>::on(postgres_url(), Setting::default()).await);
 }

@@ -8,6 +8,22 @@ use sqlx::raw_sql;
 use crate::consumer::{broker, finished, run_during};
 use crate::database::{Database, Server, Store, id, pool, process, write_effect};
 
+/// The tables of each release, after the empty database.
+pub(crate) const DUMPS: [&str; 12] = [
+    "",
+    include_str!("../fixtures/version-1.sql"),
+    include_str!("../fixtures/version-2.sql"),
+    include_str!("../fixtures/09cf252.sql"),
+    include_str!("../fixtures/6abc485.sql"),
+    include_str!("../fixtures/84f0403.sql"),
+    include_str!("../fixtures/83baed9.sql"),
+    include_str!("../fixtures/45e2041.sql"),
+    include_str!("../fixtures/6deadf7.sql"),
+    include_str!("../fixtures/d99447e.sql"),
+    include_str!("../fixtures/5dfd46c8.sql"),
+    include_str!("../fixtures/d95967ef.sql"),
+];
+
 /// Returns what `check` says about indexes.
 async fn remarks(inbox: &Inbox<Store>) -> Vec<String> {
     let health = inbox.check().await.unwrap();
@@ -61,22 +77,10 @@ async fn check_names_damaged_indexes_and_prints_their_repair() {
 
 #[tokio::test]
 async fn check_accepts_the_indexes_of_each_release_after_setup() {
-    let dumps = [
-        "",
-        include_str!("../fixtures/version-1.sql"),
-        include_str!("../fixtures/version-2.sql"),
-        include_str!("../fixtures/09cf252.sql"),
-        include_str!("../fixtures/6abc485.sql"),
-        include_str!("../fixtures/84f0403.sql"),
-        include_str!("../fixtures/83baed9.sql"),
-        include_str!("../fixtures/45e2041.sql"),
-        include_str!("../fixtures/6deadf7.sql"),
-        include_str!("../fixtures/d99447e.sql"),
-    ];
     let partition = "ALTER TABLE inbox_events RENAME TO part; \
         CREATE TABLE inbox_events (LIKE part INCLUDING ALL) PARTITION BY HASH (event_id); \
         ALTER TABLE inbox_events ATTACH PARTITION part FOR VALUES WITH (MODULUS 1, REMAINDER 0)";
-    for (number, dump) in dumps.into_iter().enumerate() {
+    for (number, dump) in DUMPS.into_iter().enumerate() {
         let database = Database::new(2).await;
         database.run(dump).await;
         let inbox = database.inbox_with(|store| store.hash_partitions(4)).await;

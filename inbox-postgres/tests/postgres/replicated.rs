@@ -18,5 +18,5 @@ mod conformance {
 
     static SERVERS: LazyLock<ReplicatedPostgres> = LazyLock::new(ReplicatedPostgres::start);
 
-    inbox_conformance::laws!(strict: Schema::<Sqlx>::on(SERVERS.url(), Setting::default()).await);
+    inbox_conformance::laws!(Schema::<Sqlx>::on(SERVERS.url(), Setting::default()).await);
 }

@@ -76,7 +76,7 @@ SELECT consumer_group FROM "inbox_events" AS record WHERE processed_at < now() -
 DELETE FROM "inbox_pending" p USING (SELECT unnest(ARRAY(SELECT event_id FROM "inbox_pending"
                      WHERE consumer_group = $1 AND state IN ('discarded', 'leased') AND available_at < (now() - $2 * interval '1 microsecond')
                      ORDER BY state LIMIT $3 FOR UPDATE SKIP LOCKED)) LIMIT (SELECT NULL::bigint)) AS wanted (id) WHERE p.event_id = ANY (ARRAY[wanted.id]) AND (p.consumer_group = $1) IS TRUE
-         AND p.created_at <= ANY (ARRAY['infinity', now(), CASE WHEN wanted.id IS NOT NULL THEN now() END]) RETURNING event_id
+    AND p.created_at <= ANY (ARRAY['infinity', now(), CASE WHEN wanted.id IS NOT NULL THEN now() END]) RETURNING event_id
 
 -- purge.anywhere
 WITH removed AS (
@@ -98,7 +98,7 @@ WITH bound AS (
                  ), locked AS (
                      SELECT tableoid, ctid, processed_at FROM "inbox_events" AS record
                      WHERE processed_at < (SELECT (now() - $2 * interval '1 microsecond')) AND (SELECT true FROM "inbox_pending" p WHERE p.event_id = ANY (ARRAY[record.event_id]) AND (p.consumer_group = $1) IS TRUE
-         AND p.created_at <= ANY (ARRAY['infinity', now(), CASE WHEN record.event_id IS NOT NULL THEN now() END])) IS NULL AND consumer_group = $1 AND date_trunc('minute', processed_at AT TIME ZONE 'UTC') >= coalesce((timestamp 'epoch' + $4 * interval '1 minute'), '-infinity')
+    AND p.created_at <= ANY (ARRAY['infinity', now(), CASE WHEN record.event_id IS NOT NULL THEN now() END])) IS NULL AND consumer_group = $1 AND date_trunc('minute', processed_at AT TIME ZONE 'UTC') >= coalesce((timestamp 'epoch' + $4 * interval '1 minute'), '-infinity')
                          AND date_trunc('minute', processed_at AT TIME ZONE 'UTC') <= coalesce((SELECT minute FROM bound), date_trunc('minute', (now() - $2 * interval '1 microsecond') AT TIME ZONE 'UTC'))
                      ORDER BY date_trunc('minute', processed_at AT TIME ZONE 'UTC') LIMIT $3 FOR UPDATE SKIP LOCKED
                  ), removed AS (
@@ -124,7 +124,7 @@ WITH seen AS (
               AND processed_at < (SELECT ((timestamp 'epoch' + $4 * interval '1 minute') + interval '1 minute') AT TIME ZONE 'UTC')) IS TRUE AND processed_at < (SELECT (now() - $2 * interval '1 microsecond')) AND CASE WHEN (SELECT pg_total_relation_size(to_regclass(E'"inbox_pending"')) BETWEEN 1 AND $3 * 500)
              THEN record.event_id NOT IN (SELECT unnest(ARRAY(SELECT event_id FROM "inbox_pending" WHERE consumer_group = $1)))
              ELSE (SELECT true FROM "inbox_pending" p WHERE p.event_id = ANY (ARRAY[record.event_id]) AND (p.consumer_group = $1) IS TRUE
-         AND p.created_at <= ANY (ARRAY['infinity', now(), CASE WHEN record.event_id IS NOT NULL THEN now() END])) IS NULL END
+    AND p.created_at <= ANY (ARRAY['infinity', now(), CASE WHEN record.event_id IS NOT NULL THEN now() END])) IS NULL END
                          LIMIT $3 FOR UPDATE SKIP LOCKED))
                      RETURNING true
                  )
@@ -133,13 +133,13 @@ WITH seen AS (
 -- purge.first_minute
 SELECT coalesce((SELECT (date_part('epoch', date_trunc('minute', processed_at AT TIME ZONE 'UTC')) / 60)::bigint FROM "inbox_events" AS record WHERE consumer_group = $1
              AND date_trunc('minute', processed_at AT TIME ZONE 'UTC') >= coalesce(timestamp 'epoch' + $2::bigint * interval '1 minute', '-infinity') AND (SELECT true FROM "inbox_pending" p WHERE p.event_id = ANY (ARRAY[record.event_id]) AND (p.consumer_group = $1) IS TRUE
-         AND p.created_at <= ANY (ARRAY['infinity', now(), CASE WHEN record.event_id IS NOT NULL THEN now() END])) IS NULL ORDER BY date_trunc('minute', processed_at AT TIME ZONE 'UTC') LIMIT 1), (date_part('epoch', date_trunc('minute', now() AT TIME ZONE 'UTC')) / 60)::bigint - 1)
+    AND p.created_at <= ANY (ARRAY['infinity', now(), CASE WHEN record.event_id IS NOT NULL THEN now() END])) IS NULL ORDER BY date_trunc('minute', processed_at AT TIME ZONE 'UTC') LIMIT 1), (date_part('epoch', date_trunc('minute', now() AT TIME ZONE 'UTC')) / 60)::bigint - 1)
 
 -- purge.ages
 SELECT (SELECT (date_part('epoch', clock_timestamp() - min(processed_at)) * 1000000)::bigint FROM (
                      SELECT processed_at FROM "inbox_events" AS record WHERE consumer_group = $1
              AND date_trunc('minute', processed_at AT TIME ZONE 'UTC') >= coalesce(timestamp 'epoch' + $2::bigint * interval '1 minute', '-infinity') AND (SELECT true FROM "inbox_pending" p WHERE p.event_id = ANY (ARRAY[record.event_id]) AND (p.consumer_group = $1) IS TRUE
-         AND p.created_at <= ANY (ARRAY['infinity', now(), CASE WHEN record.event_id IS NOT NULL THEN now() END])) IS NULL ORDER BY date_trunc('minute', processed_at AT TIME ZONE 'UTC') LIMIT 1000) AS first),
+    AND p.created_at <= ANY (ARRAY['infinity', now(), CASE WHEN record.event_id IS NOT NULL THEN now() END])) IS NULL ORDER BY date_trunc('minute', processed_at AT TIME ZONE 'UTC') LIMIT 1000) AS first),
                 (SELECT (date_part('epoch', clock_timestamp() - max(processed_at)) * 1000000)::bigint FROM (
                      SELECT processed_at FROM "inbox_events" AS record WHERE consumer_group = $1
              AND date_trunc('minute', processed_at AT TIME ZONE 'UTC') >= coalesce(timestamp 'epoch' + NULL::bigint * interval '1 minute', '-infinity') ORDER BY date_trunc('minute', processed_at AT TIME ZONE 'UTC') DESC LIMIT 1000) AS last)
@@ -289,7 +289,6 @@ CREATE INDEX IF NOT EXISTS "inbox_events_queued" ON "inbox_pending"
 UPDATE "inbox_pending"
     SET ordering_key = left(ordering_key, 100) || '#' || encode(sha256(convert_to(ordering_key, 'UTF8')), 'hex')
     WHERE octet_length(ordering_key) > 2000;
-COMMENT ON TABLE "inbox_pending" IS 'inbox-pattern schema 4';
 
 -- setup.steps.name
 adding lanes
@@ -315,11 +314,7 @@ CREATE INDEX IF NOT EXISTS "inbox_events_ready" ON "inbox_pending"
 CREATE INDEX IF NOT EXISTS "inbox_events_expiry" ON "inbox_pending"
     (consumer_group COLLATE "POSIX", available_at)
     WHERE state COLLATE "POSIX" = 'running' AND NOT is_behind;
-CREATE TRIGGER lock_out_old_consumers AFTER UPDATE OF attempts ON "inbox_pending" FOR EACH ROW
-    WHEN (CASE WHEN OLD.state IN ('waiting', 'running') AND NEW.state = 'running'
-            AND NEW.attempts = OLD.attempts + 1 AND NEW.token > OLD.token
-        THEN current_setting('inbox: the tables have schema version 4; upgrade this program to process messages') = '' END)
-    EXECUTE FUNCTION suppress_redundant_updates_trigger();
+COMMENT ON TABLE "inbox_pending" IS 'inbox-pattern schema 4';
 
 -- setup.steps.name
 moving dead letters
@@ -518,7 +513,6 @@ CREATE INDEX IF NOT EXISTS "inbox_events_queued" ON "inbox_pending"
 UPDATE "inbox_pending"
     SET ordering_key = left(ordering_key, 100) || '#' || encode(sha256(convert_to(ordering_key, 'UTF8')), 'hex')
     WHERE octet_length(ordering_key) > 2000;
-COMMENT ON TABLE "inbox_pending" IS 'inbox-pattern schema 4';
 END IF;
 END $inbox$;
 
@@ -527,7 +521,7 @@ DO $inbox_$ BEGIN
 SET LOCAL lock_timeout = '1min';
 PERFORM pg_advisory_xact_lock(452823510904);
 PERFORM FROM pg_class LIMIT 0;
-SET LOCAL lock_timeout = '50s';
+SET LOCAL lock_timeout = '2s';
 IF NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass(E'"inbox_pending"') AND attname = 'lane') THEN
 ALTER TABLE "inbox_pending" ADD COLUMN is_enqueued boolean NOT NULL DEFAULT false,
     ADD COLUMN lane text COLLATE "C" NOT NULL DEFAULT '', ADD COLUMN notes text NOT NULL DEFAULT '';
@@ -546,11 +540,7 @@ CREATE INDEX IF NOT EXISTS "inbox_events_ready" ON "inbox_pending"
 CREATE INDEX IF NOT EXISTS "inbox_events_expiry" ON "inbox_pending"
     (consumer_group COLLATE "POSIX", available_at)
     WHERE state COLLATE "POSIX" = 'running' AND NOT is_behind;
-CREATE TRIGGER lock_out_old_consumers AFTER UPDATE OF attempts ON "inbox_pending" FOR EACH ROW
-    WHEN (CASE WHEN OLD.state IN ('waiting', 'running') AND NEW.state = 'running'
-            AND NEW.attempts = OLD.attempts + 1 AND NEW.token > OLD.token
-        THEN current_setting('inbox: the tables have schema version 4; upgrade this program to process messages') = '' END)
-    EXECUTE FUNCTION suppress_redundant_updates_trigger();
+COMMENT ON TABLE "inbox_pending" IS 'inbox-pattern schema 4';
 END IF;
 END $inbox_$;
 
@@ -721,7 +711,7 @@ BEGIN
     ordering_key = excluded.ordering_key, headers = excluded.headers, payload = excluded.payload,
     created_at = excluded.created_at, position = excluded.position, is_behind = excluded.is_behind,
     is_enqueued = excluded.is_enqueued, lane = excluded.lane, notes = excluded.notes
-            WHERE p.state IN (''waiting'', ''dead'') OR p.token = excluded.token OR p.available_at <= clock_timestamp();
+WHERE p.state IN (''waiting'', ''dead'') OR p.token = excluded.token OR p.available_at <= clock_timestamp();
             IF FOUND THEN
                 RETURN true;
             END IF;

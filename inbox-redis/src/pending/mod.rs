@@ -14,6 +14,11 @@
 //! | `inbox:created-STATE:GROUP` | messages in this state | when they were stored |
 //! | `inbox:order:LENGTH:KEY:GROUP` | the queue of the ordering key `KEY`, of `LENGTH` bytes | when they were stored |
 //!
+//! A hash's `state` field names the message's sorted set, such as `lane:4:high`. Its `lane` field says where the message
+//! waits next.
+//!
+//! Release 0.2.0 also writes `inbox:pending:lockout:GROUP`, and an entry `lockout` in `inbox:running`. We ignore both.
+//!
 //! The set `inbox:groups` contains the groups that have pending messages. The sorted set `inbox:lanes:GROUP` contains
 //! the named lanes that have waiting messages, all with the score 0, so that it sorts them by name.
 //!
@@ -30,18 +35,6 @@
 //! their lane or in `inbox:running`, so a search for due messages does not find them.
 //!
 //! A dead letter can block its key, which it does simply by staying in the queue. There is no separate flag.
-//!
-//! # Processes of schema version 3
-//!
-//! A process of schema version 3 rejects version 4 when it starts, but may never read the version again.
-//!
-//! Its scripts know no lanes, and find a message's sorted set by the hash's `state` field. That field therefore always
-//! names the set, such as `lane:4:high`, and the `lane` field only says where the message waits next. The old scripts
-//! can then enqueue, finish, retry and cancel messages. An old retry puts a dead letter in the default lane's set.
-//!
-//! The old consumer would run messages without updating their notes. So from the first write of a lane or notes until
-//! the group is empty, `inbox:running` has the entry `lockout` with the score 0, and `inbox:pending:lockout:GROUP` is a
-//! string. The old dequeue reads that key as a hash, and fails before it writes anything.
 
 pub(crate) mod confirm;
 mod enqueue;

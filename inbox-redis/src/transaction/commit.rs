@@ -126,7 +126,7 @@ fn non_atomic_results(tx: &mut RedisTx, replies: Vec<Reply>, exec: &Reply) -> Ve
         multi = ?replies.first(),
         help = "Redis or a proxy rejected MULTI; `multi` is its reply. Allow this user to run MULTI. Check the keys \
                 that handlers wrote at this time for duplicate or conflicting updates; see \
-                docs/src/runbooks/partial-effects.md.",
+                docs/src/runbooks/dead-letters.md.",
         "Redis ran a commit without a transaction, so conflicts were not checked; its effects may be duplicated or \
          inconsistent"
     );

@@ -91,4 +91,4 @@ impl Fixture for Database {
     }
 }
 
-inbox_conformance::laws!(strict: Database::private().await);
+inbox_conformance::laws!(Database::private().await);

@@ -32,7 +32,6 @@ mod startup;
 mod tls;
 mod unsafe_settings;
 mod upkeep;
-mod version_3;
 
 use std::sync::atomic::AtomicI64;
 

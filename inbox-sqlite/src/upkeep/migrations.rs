@@ -65,24 +65,6 @@ pub(crate) fn add_column(Names { pending, .. }: &Names, column: &str) -> String 
     format!("ALTER TABLE {pending} ADD COLUMN {column} TEXT NOT NULL DEFAULT '';\n")
 }
 
-/// Returns a script that locks out consumers and relays of schema version 3 that are still running. They would ignore
-/// lanes, and leave outdated notes behind.
-///
-/// Only their dequeue counts an attempt while it grants a lease, so they can still claim, enqueue and finish their
-/// current messages. They wait after a "datatype mismatch", which the trigger provokes with an invalid `LIMIT`. After
-/// `RAISE`, they would exit, together with the application's HTTP server.
-pub(crate) fn lockout(names: &Names) -> String {
-    format!(
-        "CREATE TRIGGER IF NOT EXISTS {} BEFORE UPDATE OF attempts ON {}
-WHEN NEW.state = 'running' AND NEW.token > OLD.token AND NEW.attempts = OLD.attempts + 1 BEGIN
-    SELECT 1 LIMIT 'consumers of schema version 3 must not dequeue';
-END;
-",
-        names.of_pending("lockout"),
-        names.pending
-    )
-}
-
 /// Returns a script that creates or recreates the *heads* table, and fills it.
 ///
 /// A head is a waiting or running message that is not queued behind an earlier message with the same ordering key.
@@ -227,9 +209,6 @@ DELETE FROM {dead_letters} WHERE rowid IN ({step});
 
 /// Returns a script that drops the version 1 dead letter table and stores the schema version. Run it only after all
 /// dead letters have been moved.
-///
-/// A stored version 3 stays. A running consumer of that version reads the number after every outage, and would exit if
-/// it found a newer one. The [`lockout`] stops it from dequeuing instead.
 pub(crate) fn finish(names: &Names) -> String {
     let Names {
         dead_letters, versions, ..
@@ -237,8 +216,8 @@ pub(crate) fn finish(names: &Names) -> String {
     let current = SchemaVersion::CURRENT.get();
     format!(
         "DROP TABLE IF EXISTS {dead_letters};
-CREATE TABLE IF NOT EXISTS {versions} (version INTEGER PRIMARY KEY) STRICT; -- 3 also stands for a migrated 4
-INSERT INTO {versions} SELECT {current} WHERE NOT EXISTS (SELECT 1 FROM {versions} WHERE version >= 3);
+CREATE TABLE IF NOT EXISTS {versions} (version INTEGER PRIMARY KEY) STRICT;
+INSERT INTO {versions} SELECT {current} WHERE NOT EXISTS (SELECT 1 FROM {versions} WHERE version >= {current});
 "
     )
 }

@@ -43,7 +43,6 @@ impl SqliteTable {
         [
             migrations::tables(names),
             NEW_COLUMNS.map(|column| migrations::add_column(names, column)).concat(),
-            migrations::lockout(names),
             migrations::heads(names),
             checkpoints::create_sql(names),
             migrations::move_dead_letters(names, None),
@@ -103,7 +102,6 @@ pub(super) fn step(sql: &Statements, tx: &Connection) -> rusqlite::Result<Step> 
                 tx.execute_batch(&migrations::add_column(names, column))?;
             }
         }
-        tx.execute_batch(&migrations::lockout(names))?;
         tx.execute_batch(&migrations::heads(names))?;
         ensure_usable(sql, tx)?;
     }

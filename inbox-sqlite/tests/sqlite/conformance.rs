@@ -1,3 +1,3 @@
 //! Runs the conformance suite.
 
-inbox_conformance::laws!(strict: crate::fixture::SqliteFixture::new());
+inbox_conformance::laws!(crate::fixture::SqliteFixture::new());

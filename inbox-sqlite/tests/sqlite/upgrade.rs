@@ -6,7 +6,6 @@ use std::time::Duration;
 use inbox_core::{
     Delivery, ErrorKind, Fingerprint, Inbox, InboxStore, Key, PendingState, SchemaVersion, SetupProgress, Upkeep,
 };
-use inbox_sqlite::rusqlite::ErrorCode;
 use inbox_sqlite::{SqliteInbox, SqliteTable, SqliteTx};
 use inbox_test_support::OneMessage;
 use tokio::sync::Notify;
@@ -220,49 +219,27 @@ async fn missing_trigger_is_reported_and_repaired() {
     assert_eq!(process_due(&inbox).await, ["waiting"]);
 }
 
-/// Runs the statements of version 0.1.10, which may still be running when a newer program migrates the tables.
 #[tokio::test]
-async fn old_consumer_cannot_dequeue_but_can_enqueue_and_finish_its_messages() {
-    const PARK: &str = "
-        REPLACE INTO inbox_pending (event_id, consumer_group, token, state, attempts, available_at, message_id,
-            error, published_at, subject, origin, ordering_key, headers, payload)
-        SELECT randomblob(16), 'group', 7, ?1, 0, 0, '', '', NULL, '', '', NULL, '[]', x''";
-    const LEASE: &str = "
-        UPDATE inbox_pending SET state = 'running', attempts = attempts + 1, token = max(token + 1, 8), available_at = 0
-        WHERE position = ?1 RETURNING *";
-    const RELEASE: &str = "
-        UPDATE inbox_pending SET attempts = attempts - 1, available_at = 0, token = token + 1,
-            state = CASE state WHEN 'running' THEN 'waiting' ELSE state END
-        WHERE position = ?1";
-    let (database, inbox) = load(V3).await;
-    let old = database.connect();
-    old.execute_batch("DELETE FROM inbox_pending").unwrap();
-    let lease = |position: i64| old.prepare_cached(LEASE)?.query_row([position], |_| Ok(()));
-    old.execute(PARK, ["waiting"]).unwrap();
-    lease(1).unwrap();
+async fn new_and_migrated_files_store_their_version_and_have_no_lockout() {
+    const FACTS: &str = "SELECT max(version), (SELECT count(*) FROM sqlite_schema WHERE name LIKE '%lockout') \
+                         FROM inbox_events_schema";
+    for data in ["", V1, V2, V3] {
+        let (database, inbox) = load(data).await;
+        inbox.setup().await.unwrap();
+        let facts = database
+            .connect()
+            .query_row(FACTS, [], |row| Ok((row.get(0)?, row.get(1)?)));
+        assert_eq!(facts, Ok((4, 0)));
+    }
+}
 
-    inbox.setup().await.unwrap();
-    assert_eq!(
-        inbox.store().schema_version().await.unwrap(),
-        Some(SchemaVersion::CURRENT)
-    );
-    let old_version = old.query_row("SELECT max(version) FROM inbox_events_schema", [], |row| row.get(0));
-    assert_eq!(old_version, Ok(3));
-    for state in ["waiting", "running"] {
-        old.execute(PARK, [state]).unwrap();
-    }
-    for position in 1..=3 {
-        // Version 0.1.10 waits after this error, and exits after a generic one or a violated constraint.
-        let error = lease(position).unwrap_err();
-        assert_eq!(error.sqlite_error_code(), Some(ErrorCode::TypeMismatch), "{error}");
-    }
-    assert_eq!(old.execute(RELEASE, [1]), Ok(1));
-    let taken = inbox.store().take(inbox.group(), 9, Duration::MAX).await.unwrap();
-    let states: Vec<_> = taken.iter().map(|pending| pending.state).collect();
-    assert_eq!(
-        states,
-        [PendingState::Running, PendingState::Waiting, PendingState::Waiting]
-    );
+#[tokio::test]
+async fn file_that_release_0_2_migrated_is_current_without_setup() {
+    let data = include_str!("../fixtures/d95967ef.sql");
+    let (_database, inbox) = load(&format!("{data} UPDATE inbox_events_schema SET version = 3;")).await;
+    let version = inbox.store().schema_version().await.unwrap();
+    assert_eq!(version, Some(SchemaVersion::CURRENT));
+    inbox.probe().await.unwrap();
 }
 
 #[tokio::test]

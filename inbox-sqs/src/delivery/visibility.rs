@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aws_sdk_sqs::types::ChangeMessageVisibilityBatchRequestEntry;
+use inbox_core::store::internal::LogThrottle;
 use inbox_core::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::receipt::Receipt;
 use crate::connection::queue::{MAX_BATCH_LEN, Queue, failures, in_parallel, per_entry_results, seconds};
@@ -27,8 +28,8 @@ type Change = ((Receipt, Duration), oneshot::Sender<Result<()>>);
 pub(crate) struct VisibilityBatcher {
     queue: Arc<Queue>,
     waiting: Arc<Mutex<Vec<Change>>>,
-    denied: WarningThrottle,
-    limit_reached: WarningThrottle,
+    denied: LogThrottle,
+    limit_reached: LogThrottle,
 }
 
 impl VisibilityBatcher {
@@ -36,8 +37,8 @@ impl VisibilityBatcher {
         Self {
             queue,
             waiting: Arc::default(),
-            denied: WarningThrottle::default(),
-            limit_reached: WarningThrottle::default(),
+            denied: LogThrottle::default(),
+            limit_reached: LogThrottle::default(),
         }
     }
 
@@ -63,7 +64,7 @@ impl VisibilityBatcher {
         if receipt.remaining_visibility().is_zero() {
             let text = "a message has waited for 12 hours, and SQS hides none for longer; it will deliver it again, which \
                         counts as a receive";
-            if self.limit_reached.is_due() {
+            if self.limit_reached.allows(WARNING_INTERVAL) {
                 tracing::warn!(
                     code = "sqs_visibility_limit_reached",
                     queue,
@@ -78,7 +79,7 @@ impl VisibilityBatcher {
             return Err(Error::new(ErrorKind::Unavailable, text));
         }
         self.change(receipt, time).await.inspect_err(|error| {
-            if error.kind() == ErrorKind::Denied && self.denied.is_due() {
+            if error.kind() == ErrorKind::Denied && self.denied.allows(WARNING_INTERVAL) {
                 let error = format!("{error:#}");
                 tracing::warn!(
                     code = "sqs_visibility_denied",
@@ -128,20 +129,5 @@ async fn send(queue: Arc<Queue>, waiting: Arc<Mutex<Vec<Change>>>) {
     let (changes, senders): (Vec<_>, Vec<_>) = mem::take(&mut *waiting.lock()).into_iter().unzip();
     for (sender, result) in senders.into_iter().zip(queue.set_visibility(&changes).await) {
         let _ = sender.send(result);
-    }
-}
-
-/// Rate-limits a warning to once per [`WARNING_INTERVAL`].
-#[derive(Default)]
-struct WarningThrottle(Mutex<Option<Instant>>);
-
-impl WarningThrottle {
-    fn is_due(&self) -> bool {
-        let mut logged_at = self.0.lock();
-        let is_due = logged_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL);
-        if is_due {
-            *logged_at = Some(Instant::now());
-        }
-        is_due
     }
 }

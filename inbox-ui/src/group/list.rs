@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime};
 
 use inbox_core::{
-    Inbox, Message, MessageId, Pending, PendingChange, PendingFilter, PendingMessage, PendingState, Result, from_ticks,
-    input, to_ticks,
+    Inbox, Message, MessageId, Pending, PendingChange, PendingFilter, PendingMessage, PendingState, Priority, Result,
+    from_ticks, input, to_ticks,
 };
 use maud::{Markup, html};
 
@@ -13,6 +13,7 @@ use crate::blocked;
 use crate::change::{buttons, message_buttons, selection_buttons};
 use crate::filter::Filter;
 use crate::html::{count, relative, short};
+use crate::message::progress;
 use crate::names::{display_name, link_to};
 use crate::patience::with_long_timeout;
 use crate::tab::Tab;
@@ -113,14 +114,19 @@ const fn empty_text(tab: Tab) -> &'static str {
         PendingState::Dead => "No dead letters.",
         PendingState::Discarded => "No messages are discarded.",
         PendingState::Waiting => "No messages wait for a retry.",
-        PendingState::Running => "No retries are running. First attempts are not listed here.",
+        PendingState::Running => {
+            "No jobs or retries are running. First attempts of messages from a broker are not listed here."
+        }
         PendingState::Leased => "No messages are leased.",
     }
 }
 
 fn row(message: &PendingMessage, view: &View, here: &str) -> Markup {
     let next = message.available_at.filter(|_| message.state == PendingState::Waiting);
-    let has_other_reason = message.is_scheduled() || message.is_throttled() || message.is_skipped();
+    let has_other_reason = message.state == PendingState::Running
+        || message.is_scheduled()
+        || message.is_throttled()
+        || message.is_skipped();
     html! {
         li id={ "message-" (message.message.id) } {
             @if view.has_buttons() && PendingChange::Retry.applies_to(message) {
@@ -133,6 +139,7 @@ fn row(message: &PendingMessage, view: &View, here: &str) -> Markup {
                 (link_to(message)) " "
                 span.quiet {
                     @if !message.message.subject.is_empty() { (input::exact_subject(&short(&message.message.subject))) ", " }
+                    @if message.priority() != Priority::Normal { (message.priority().as_str()) " priority, " }
                     (relative(message.created_at))
                     @if message.message.attempt > 0 { ", " (count(message.message.attempt.into(), "attempt")) }
                     @if let Some(next) = next {
@@ -142,6 +149,7 @@ fn row(message: &PendingMessage, view: &View, here: &str) -> Markup {
                         @else { ", due now" }
                     }
                 }
+                (progress(message))
                 @if let Some(error) = message.error.lines().next() {
                     p.error { (short(error)) }
                 } @else if let Some(key) = message.ordering_key.as_ref().filter(|_| !has_other_reason) {

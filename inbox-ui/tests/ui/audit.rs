@@ -47,8 +47,8 @@ async fn each_change_names_its_user() {
         held_until,
         ..LimitRow::default()
     };
-    let limits = state.limits().await.unwrap();
-    assert!(state.set_limit(&limits, "7", Some(&hold)).await.unwrap());
+    let limits = state.read::<LimitRow>().await.unwrap();
+    assert!(state.write(&limits.with_key("7"), Some(&hold)).await.unwrap());
 
     let ui = crate::router(inbox.clone());
     let assert_logged = |change: &str, user: &str| {

@@ -1,6 +1,7 @@
 //! Tests in a real browser.
 
 mod choices;
+mod jobs;
 mod layout;
 mod login;
 mod statements;

@@ -13,6 +13,7 @@ mod filter;
 mod forms;
 mod history;
 mod input;
+mod jobs;
 mod options;
 mod pages;
 mod pause;

@@ -134,8 +134,8 @@ async fn records_keep_their_outcomes<S: Upkeep + Transactions>(inbox: &Inbox<S>)
 }
 
 async fn group_keeps_its_state<S: Transactions + Pending>(inbox: &Inbox<S>) {
-    let collisions = GroupState::of(inbox).old_collisions().await.unwrap();
-    assert_eq!(collisions.get(), Some(OldCollisions::None));
+    let collisions = GroupState::of(inbox).read::<OldCollisions>().await.unwrap();
+    assert_eq!(collisions.get().unwrap(), Some(OldCollisions::None));
 
     let mut queue = Queue::of(SUBJECTS);
     queue.broker = queue.broker.ids(IdSource::header("Event-Id"));

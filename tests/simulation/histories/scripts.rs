@@ -14,7 +14,8 @@ use tokio::time::Instant;
 
 use crate::{number, simulate};
 use inbox_simulation::actions::Action::{
-    ChangeIds, Crash, FailOver, Publish, Replay, Rest, RollBackIds, RollOutIds, Start, StartGreen, Stop, SwapVolume,
+    ChangeIds, Crash, FailOver, Publish, Rebalance, Replay, Rest, RollBackIds, RollOutIds, Start, StartGreen, Stop,
+    SwapVolume,
 };
 
 pub(crate) const PLAIN: Setting = Setting {
@@ -225,6 +226,22 @@ fn short_run_closes_what_a_crash_has_left_open() {
         world.cluster.lock().reading_time = SECOND / 4;
         world.act(Start).await;
         world.pass(SECOND + SECOND / 5).await;
+        world.act(Stop).await;
+        assert_eq!(count_open(world).await, 0);
+    });
+}
+
+/// The rebalance assigns the partition to its previous owner, which stops before its next checkpoint update.
+#[test]
+fn stop_just_after_a_rebalance_closes_the_checkpoint() {
+    check(PLAIN, 4, async |world| {
+        world.act(Publish).await;
+        world.act(Rest).await;
+        world.act(Rebalance).await;
+        world.act(Publish).await;
+        while !world.cluster.lock().is_drained("billing", 0) {
+            world.pass(SECOND / 100).await;
+        }
         world.act(Stop).await;
         assert_eq!(count_open(world).await, 0);
     });

@@ -9,18 +9,21 @@ use std::sync::LazyLock;
 
 use tracing::Level;
 
-/// Returns the code and level of each table row in `warnings.md`.
+/// Returns each code in `warnings.md` with its level.
 pub fn listed() -> &'static [(String, Level)] {
     static LISTED: LazyLock<Vec<(String, Level)>> = LazyLock::new(|| {
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/src/warnings.md");
         let page = std::fs::read_to_string(page).unwrap();
-        let rows = page.lines().filter_map(|line| line.strip_prefix("| `"));
-        let parse = |row: &str| {
-            let (code, cells) = row.split_once("` | ").unwrap();
-            let (level, _) = cells.split_once(" | ").unwrap();
-            (code.to_owned(), level.parse::<Level>().unwrap())
-        };
-        rows.map(parse).collect()
+        let (errors, warnings) = page.split_once("\n## Warnings\n").unwrap();
+        let mut listed = Vec::new();
+        for (section, level) in [(errors, Level::ERROR), (warnings, Level::WARN)] {
+            for line in section.lines().filter(|line| line.starts_with("- ")) {
+                let (codes, _message) = line.split_once(": ").unwrap();
+                let codes = codes.split('`').skip(1).step_by(2);
+                listed.extend(codes.map(|code| (code.to_owned(), level)));
+            }
+        }
+        listed
     });
     &LISTED
 }

@@ -11,4 +11,4 @@ mod fixture;
 
 use database::Database;
 
-inbox_conformance::laws!(strict: crate::fixture::SqliteFixture::new());
+inbox_conformance::laws!(crate::fixture::SqliteFixture::new());

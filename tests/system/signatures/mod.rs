@@ -10,6 +10,7 @@ use serde_json::Value;
 
 const HANDLERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/signatures/handlers.rs");
 const RESULTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/signatures/results.rs");
+const TYPED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/signatures/typed.rs");
 
 /// Only checks the types, against libraries that are already built.
 fn compile(library: &Path, file: &str, options: &[&str]) -> Output {
@@ -30,22 +31,36 @@ fn compile(library: &Path, file: &str, options: &[&str]) -> Output {
         .unwrap()
 }
 
-/// Returns the newest build of this crate that accepts a correct handler. Others have other features, or another compiler.
-fn library() -> PathBuf {
-    let test = std::env::current_exe().unwrap();
+/// Returns the builds of a crate, newest first.
+fn builds(name: &str) -> Vec<PathBuf> {
+    let (test, prefix) = (std::env::current_exe().unwrap(), format!("lib{name}-"));
     let files = fs::read_dir(test.parent().unwrap()).unwrap().map(|file| file.unwrap());
-    let files = files.filter(|file| file.file_name().to_string_lossy().starts_with("libinbox-"));
+    let files = files.filter(|file| file.file_name().to_string_lossy().starts_with(&prefix));
     let mut builds: Vec<_> = files.map(|file| file.path()).collect();
     builds.retain(|build| build.extension() == Some("rlib".as_ref()));
     let built_at = |path: &Path| path.metadata().and_then(|file| file.modified()).ok();
     // The programs of released commits are built in the same folder.
     builds.retain(|build| built_at(build) <= built_at(&test));
     builds.sort_by_cached_key(|build| Reverse(built_at(build)));
+    builds
+}
+
+/// Returns the newest build of this crate that accepts a correct handler. Others have other features, or another compiler.
+fn library() -> PathBuf {
+    let builds = builds("inbox");
     let found = builds
         .iter()
         .find(|build| compile(build, HANDLERS, &[]).status.success());
     let found = found.unwrap_or_else(|| panic!("{:?}", compile(&builds[0], HANDLERS, &[])));
     found.clone()
+}
+
+/// Returns the option that adds the build of serde that [`library`] uses.
+fn serde_option() -> String {
+    let (library, builds) = (library(), builds("serde"));
+    let mut options = builds.iter().map(|build| format!("--extern=serde={}", build.display()));
+    let found = options.find(|option| compile(&library, TYPED, &[option]).status.success());
+    found.unwrap_or_else(|| panic!("{TYPED} compiles with none of {builds:?}"))
 }
 
 /// Returns an error's own words. These exclude the source that it quotes, which contains the expected phrase.
@@ -85,4 +100,9 @@ fn the_error_for_each_mistake_names_the_fix() {
 #[test]
 fn the_warning_for_each_ignored_result_names_the_fix() {
     assert!(check_advice(RESULTS, &[]) >= 6);
+}
+
+#[test]
+fn the_error_for_each_wrong_type_names_the_right_one() {
+    assert!(check_advice(TYPED, &["--cfg=mistakes", "-Awarnings", &serde_option()]) >= 14);
 }

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::missing_panics_doc, reason = "a panic fails the test")]
 #![allow(missing_docs, missing_debug_implementations, reason = "only tests use this crate")]
 
+pub mod fairness;
 pub mod flaky_orders;
 pub mod floods;
 pub mod outcomes;

@@ -130,7 +130,7 @@ async fn main() -> Result<(), BoxError> {
     let server = HttpServer::new(move || App::new().app_data(data.clone()).configure(endpoints));
     let server = server.bind(var("ADDRESS").unwrap_or("127.0.0.1:8080".into()))?;
     let listener = TcpListener::bind(var("PAGE_ADDRESS").unwrap_or("127.0.0.1:8081".into())).await?;
-    let password = var("PAGE_PASSWORD").ok();
+    let password = Some(var("PAGE_PASSWORD").map_err(|_| "set PAGE_PASSWORD")?);
     Service::new()
         .consumer(Consumer::from_store(shop.mails.clone()), routes())
         .server(|stop| server.shutdown_signal(stop).run())

@@ -190,6 +190,10 @@ pub(super) async fn find_for<S: Store>(
         state if change.starts_from(state) => return Ok((inbox, pending)),
         // Discarding a discarded message is not an error, so that scripts can safely repeat the command.
         PendingState::Discarded => return Ok((inbox, pending)),
+        PendingState::Running if change == PendingChange::Discard => format!(
+            "a consumer is processing it; `{}` stops it for good",
+            (session.suggest).in_group(inbox.group(), &format!("pending cancel {}", pending.message.id))
+        ),
         PendingState::Running | PendingState::Leased => {
             "a consumer is processing it, or the broker still has it".into()
         }

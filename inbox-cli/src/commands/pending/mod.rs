@@ -1,5 +1,6 @@
 //! `inbox pending`
 
+mod cancel;
 mod change;
 mod choose;
 mod discard;
@@ -9,6 +10,7 @@ mod rows;
 mod summaries;
 mod undo;
 
+pub(crate) use self::cancel::cancel;
 pub(crate) use self::discard::discard;
 pub(crate) use self::list::list;
 pub(crate) use self::retry::retry;
@@ -26,5 +28,6 @@ pub(crate) async fn run<S: Store>(session: &Session<S>, command: &Pending) -> Re
         Pending::Repair(options) => retry::repair(session, options).await,
         Pending::Discard(options) => discard(session, options).await,
         Pending::Restore(options) => discard::restore(session, options).await,
+        Pending::Cancel(options) => cancel(session, options).await,
     }
 }

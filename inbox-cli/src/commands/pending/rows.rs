@@ -4,13 +4,15 @@ use std::time::SystemTime;
 
 use inbox::input::{exact_subject, short};
 use inbox::store::internal::cut_error;
-use inbox::{PendingMessage, PendingState};
+use inbox::{PendingMessage, PendingState, Priority};
 use serde::Serialize;
 
 use crate::session::display_id;
 use crate::text::{age, clean, duration, fit_to_terminal, hide_if_empty, table, time};
 
-pub(super) const HEADINGS: [&str; 7] = ["ID", "GROUP", "STATE", "AGE", "NEXT", "SUBJECT", "ERROR"];
+pub(super) const HEADINGS: [&str; 9] = [
+    "ID", "GROUP", "STATE", "PRIORITY", "AGE", "NEXT", "SUBJECT", "PROGRESS", "ERROR",
+];
 
 /// The `--json` representation of a pending message.
 #[derive(Serialize)]
@@ -24,6 +26,7 @@ pub(crate) struct Json<'a> {
     blocks_key: bool,
     waits_for: Option<WaitsFor>,
     priority: &'a str,
+    progress: Option<String>,
     attempts: u32,
     error: &'a str,
     subject: &'a str,
@@ -43,6 +46,7 @@ impl<'a> From<&'a PendingMessage> for Json<'a> {
             blocks_key: blocks_key(pending),
             waits_for: WaitsFor::of(pending),
             priority: pending.priority().as_str(),
+            progress: pending.progress(),
             attempts: message.attempt,
             error: &pending.error,
             subject: &message.subject,
@@ -98,10 +102,22 @@ pub(super) fn blocking_hint<'m>(mut messages: impl Iterator<Item = &'m PendingMe
 pub(super) fn table_of(messages: &[PendingMessage]) -> String {
     let mut rows = vec![HEADINGS.map(str::to_owned).to_vec()];
     rows.extend(messages.iter().map(row));
-    hide_if_empty(&mut rows, 5, "-");
-    // Hide the NEXT column if no message is waiting, because only waiting messages have a next attempt.
-    hide_if_empty(&mut rows, 4, "-");
+    hide_unused(&mut rows, &["SUBJECT", "NEXT", "PRIORITY", "PROGRESS"]);
     fit_to_terminal(&table(&rows)) + blocking_hint(messages.iter())
+}
+
+/// Removes the columns with these `headings` if no message has a value for them. The normal priority counts as none.
+pub(super) fn hide_unused(rows: &mut [Vec<String>], headings: &[&str]) {
+    for &heading in headings {
+        let unused = if heading == "PRIORITY" {
+            Priority::Normal.as_str()
+        } else {
+            "-"
+        };
+        if let Some(column) = rows[0].iter().position(|cell| cell == heading) {
+            hide_if_empty(rows, column, unused);
+        }
+    }
 }
 
 /// Formats a subject so that the user can copy it into `--subject`, unless it is empty or very long.
@@ -130,9 +146,11 @@ pub(super) fn row(message: &PendingMessage) -> Vec<String> {
             None => message.state.as_str(),
         }
         .into(),
+        message.priority().as_str().into(),
         age(message.created_at),
         next,
         subject_cell(&message.message.subject),
+        message.progress().map_or_else(|| "-".into(), |text| clean(&text)),
         clean(&cut_error(&problem(message))),
     ]
 }

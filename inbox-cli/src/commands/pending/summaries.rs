@@ -4,7 +4,7 @@ use inbox::input::exact_subject;
 use inbox::{ConsumerGroup, ErrorCount, PendingFilter, PendingState};
 use serde_json::json;
 
-use super::rows::{HEADINGS, Json, blocking_hint, row, subject_cell};
+use super::rows::{HEADINGS, Json, blocking_hint, hide_unused, row, subject_cell};
 use crate::args::List;
 use crate::failure::Result;
 use crate::session::{Session, Store, note, print, print_json};
@@ -73,6 +73,8 @@ fn retry_hint(
         ("text", filter.text.clone()),
         ("subject", filter.subject.clone()),
         ("ordering-key", filter.ordering_key.clone()),
+        ("priority", filter.priority.map(|priority| priority.as_str().into())),
+        ("tenant", filter.tenant.clone()),
         ("since", filter.since.map(exact_time)),
         ("until", filter.until.map(exact_time)),
         ("shown", Some(error.snapshot.to_string())),
@@ -149,6 +151,7 @@ pub(super) async fn blocked<S: Store>(session: &Session<S>, options: &List) -> R
             blockers.push(key.first);
         }
     }
+    hide_unused(&mut rows, &["PRIORITY", "PROGRESS"]);
     match rows.len() {
         _ if session.json => {}
         1 => print("No ordering key is blocked.\n")?,

@@ -162,7 +162,7 @@ impl<'s> TaskContext<'s> {
                     %group, error = format!("{error:#}"),
                     help = "If this persists, fix the database or broker problem in `error`. Reprocessing after a \
                             database restore or failover may also wait until then. See \
-                            docs/src/runbooks/no-checkpoints.md.",
+                            docs/src/runbooks/old-records.md.",
                     "could not update the checkpoints, retrying; this loses no data, but some messages and the purging \
                      of old records may wait"
                 );

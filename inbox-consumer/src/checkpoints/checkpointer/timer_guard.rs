@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use inbox_core::for_consumers::state::GroupState;
+use inbox_core::store::internal::LogThrottle;
 use inbox_core::{Checkpoint, Result};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use crate::checkpoints::poll::ShardPoll;
 use crate::checkpoints::servers::ShardContext;
-use crate::engine::outage::LogThrottle;
 
 /// How often a repair renews its marker, which expires after six seconds.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);

@@ -148,7 +148,7 @@ impl ShardContext {
         let help = match unchecked.reason {
             Reason::OtherIds => "Do not reset the group's offsets, unless the database was also restored or failed \
                                  over after `since` and your tables lack the effects from offset `position` on. See \
-                                 docs/src/runbooks/log-changed.md."
+                                 docs/src/runbooks/missing-effects.md."
                 .into(),
             _ => format!(
                 "Check for a restore or failover after `since`, and your tables for effects from offset `position` on. \
@@ -183,7 +183,7 @@ impl ShardContext {
                 code = "broker_log_replaced",
                 %group, partition,
                 help = "Ask whether someone recreated the topic or stream, or changed how ids are derived. The old \
-                        checkpoint is kept in case the original returns. See docs/src/runbooks/log-changed.md.",
+                        checkpoint is kept in case the original returns. See docs/src/runbooks/missing-effects.md.",
                 "the topic or stream was recreated or truncated, or message ids changed; replayed messages can become \
                  dead letters"
             ),
@@ -193,7 +193,7 @@ impl ShardContext {
                 %group, partition,
                 help = "Do not reset the group's offsets: earlier messages are recorded under their old ids. Take a \
                         new backup once all consumers derive ids the same way. If no deployment changed that, the \
-                        topic or stream was replaced. See docs/src/runbooks/log-changed.md. Logged once.",
+                        topic or stream was replaced. See docs/src/runbooks/missing-effects.md. Logged once.",
                 "a processed message now has a different id, probably because a deployment changed how ids are \
                  derived; replayed messages become dead letters"
             ),
@@ -211,7 +211,7 @@ impl ShardContext {
                 code = "checkpoint_messages_deleted",
                 %group, partition,
                 help = "No action is needed if the topic is compacted. Otherwise, check the broker for data loss; see \
-                        docs/src/runbooks/log-changed.md.",
+                        docs/src/runbooks/missing-effects.md.",
                 "the broker no longer has some processed messages, so the checkpoint covers less; a replay can cause \
                  dead letters"
             ),
@@ -261,10 +261,10 @@ impl ShardContext {
                 code = "subscription_shared",
                 %group, partition, position,
                 help = format!(
-                    "Find that consumer, and see docs/src/runbooks/log-changed.md. A replay would process its messages \
-                     here. If this database was restored, rewind to offset `position` to recover its own lost \
-                     messages. If the other database is a former primary, stop it, and rewind to before the split. \
-                     {AFTER_A_REWIND}"
+                    "Find that consumer, and see docs/src/runbooks/missing-effects.md. A replay would process its \
+                     messages here. If this database was restored, rewind to offset `position` to recover its own \
+                     lost messages. If the other database is a former primary, stop it, and rewind to before the \
+                     split. {AFTER_A_REWIND}"
                 ),
                 "a consumer that uses another database acknowledged messages on this subscription; their effects may \
                  be missing from this database"

@@ -14,13 +14,13 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::broker::Committed;
 use crate::broker::erased::{AnyBroker, AnyReceipt};
+use crate::broker::{Committed, Fetched};
 use crate::engine::acks::outcomes::{DeliveryOutcome, DeliveryOutcomes};
 use crate::engine::acks::receipts::Receipts;
 use crate::engine::counts::LiveCounts;
-use crate::engine::job::DeliveryNumber;
 use crate::engine::job::log::LogContext;
+use crate::engine::job::{DeliveryNumber, Job, Origin, Progress};
 
 /// Before sending an ack, we wait at least this long for more acks to batch with it. We do not wait if no other message
 /// is in progress.
@@ -131,9 +131,15 @@ impl Acknowledger {
         outcomes
     }
 
-    /// Registers a delivery, and keeps its receipt until it is acked or nacked.
-    pub(crate) fn open(&self, receipt: AnyReceipt, outcome: Option<DeliveryOutcome>) -> DeliveryNumber {
-        self.state.lock().open.insert(OpenDelivery::Broker(receipt, outcome))
+    /// Registers the deliveries of one fetch, and keeps each receipt until it is acked or nacked. Also records their
+    /// [outcomes](Self::observe) if `arrived_at` is set.
+    pub(crate) fn open(&self, deliveries: &[Fetched<AnyReceipt>], arrived_at: Option<Instant>) -> Vec<DeliveryNumber> {
+        let open = &mut self.state.lock().open;
+        let numbers = deliveries.iter().map(|fetched| {
+            let outcome = arrived_at.and_then(|time| DeliveryOutcome::new(fetched, time));
+            open.insert(OpenDelivery::Broker(fetched.receipt.clone(), outcome))
+        });
+        numbers.collect()
     }
 
     /// Registers a message that we read again from the broker's log, because the database lost its commit. Acking the
@@ -142,11 +148,18 @@ impl Acknowledger {
         self.state.lock().open.insert(OpenDelivery::Reread(acked))
     }
 
-    pub(crate) fn is_current(&self, number: DeliveryNumber) -> bool {
-        self.state.lock().open.get(number).is_some_and(|open| match open {
+    /// Marks the jobs whose delivery the broker has revoked.
+    pub(crate) fn mark_revoked(&self, jobs: &mut [Job]) {
+        let state = self.state.lock();
+        let is_current = |open: &OpenDelivery| match open {
             OpenDelivery::Broker(receipt, _) => self.broker.is_current(receipt),
             OpenDelivery::Reread(_) => true,
-        })
+        };
+        for job in jobs {
+            if matches!(job.origin, Origin::Broker(number) if !state.open.get(number).is_some_and(is_current)) {
+                job.progress = Progress::Revoked;
+            }
+        }
     }
 
     pub(crate) fn has_capacity(&self) -> bool {
@@ -161,6 +174,9 @@ impl Acknowledger {
 
     /// Queues replies, and returns at once.
     pub(crate) fn reply(&self, replies: Vec<(DeliveryNumber, Reply, LogContext)>) {
+        if replies.is_empty() {
+            return;
+        }
         let mut state = self.state.lock();
         state.acks.reserve(replies.len());
         let mut outcomes = Vec::with_capacity(replies.len());

@@ -7,7 +7,6 @@
 use std::time::Duration;
 
 use inbox_core::ConsumerGroup;
-use tokio::time::Instant;
 use tracing::Span;
 
 /// How long a message may be stuck behind another transaction before we first warn. If that transaction is processing
@@ -24,32 +23,9 @@ pub(crate) fn warning_count(wait: Duration) -> u64 {
     since_first.map_or(0, |time| 1 + time.as_secs() / REPEAT_INTERVAL.as_secs())
 }
 
-const WARNINGS_PER_INTERVAL: u32 = 60;
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
-
-/// A fixed-window rate limit for warnings. The limit is generous, because each warning identifies a message that an
-/// operator may have to check.
-pub(crate) struct WarningBudget {
-    window_start: Instant,
-    count: u32,
-}
-
-impl WarningBudget {
-    pub(crate) fn new() -> Self {
-        Self {
-            window_start: Instant::now(),
-            count: 0,
-        }
-    }
-
-    pub(crate) fn try_acquire(&mut self) -> bool {
-        if self.window_start.elapsed() >= WARNING_INTERVAL {
-            *self = Self::new();
-        }
-        self.count = self.count.saturating_add(1);
-        self.count <= WARNINGS_PER_INTERVAL
-    }
-}
+/// The limit for warnings that each identify a message which an operator may have to check. It is therefore generous.
+pub(crate) const WARNINGS_PER_INTERVAL: u64 = 60;
+pub(crate) const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Like `tracing::event!`, but adds the fields that identify a job.
 macro_rules! event {

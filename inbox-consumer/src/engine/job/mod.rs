@@ -1,11 +1,14 @@
 //! [`Job`]: a message that the consumer works on.
 
+pub(crate) mod class;
 pub(crate) mod conflicts;
 pub(crate) mod decision;
 pub(crate) mod failure;
+mod lane;
 pub(crate) mod late_id;
 pub(crate) mod log;
 pub(crate) mod reread;
+pub(crate) mod runs;
 
 use std::any::Any;
 use std::sync::Arc;
@@ -18,6 +21,7 @@ use tokio::time::Instant;
 use tracing::Span;
 
 use crate::broker::aliases::Aliases;
+use crate::engine::job::class::Class;
 use crate::engine::job::conflicts::Conflicts;
 use crate::engine::job::late_id::{LateId, LikelyDuplicate};
 use crate::engine::options::policy::Policy;
@@ -54,7 +58,7 @@ pub(crate) struct JobState {
     pub(crate) waiting_for: Option<WaitingFor>,
     /// Whether the job counts toward the prefetch limit while it waits for free space in the store.
     pub(crate) prefetch: Prefetch,
-    pub(crate) ticket: Ticket,
+    pub(crate) class: Class,
     /// Set until the job's start has been recorded in the store, if it has to be.
     pub(crate) start_mark: Option<StartMark>,
     /// Whether the job is waiting in memory because its route is at its concurrency limit. If the route is still at the
@@ -120,19 +124,6 @@ pub(crate) enum Prefetch {
     Exempt,
 }
 
-/// Counts a dequeued job toward the limits that apply to it. Each reference is one of the counters of
-/// [`Backlogs`](crate::engine::parts::backlogs::Backlogs).
-#[derive(Default)]
-pub(crate) struct Ticket {
-    #[allow(dead_code, reason = "it counts until it is dropped")]
-    pub(crate) unfinished: Option<Arc<()>>,
-    /// Held until the job has passed the rate limits, like `consumer_rate`.
-    pub(crate) route_rate: Option<Arc<()>>,
-    pub(crate) consumer_rate: Option<Arc<()>>,
-    /// Whether the job was dequeued from a lane of its route's limits.
-    pub(crate) is_from_backlog: bool,
-}
-
 /// Where a message is from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
@@ -144,12 +135,7 @@ pub(crate) enum Origin {
 
 /// Identifies an unacknowledged delivery within this consumer. Later deliveries have greater numbers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct DeliveryNumber {
-    /// Unique per delivery. `slot` is only an index into a slab, and gets reused. Comparing `serial` too keeps a late
-    /// ack or nack from applying to a newer delivery at the same index.
-    pub(super) serial: u64,
-    pub(super) slot: usize,
-}
+pub(crate) struct DeliveryNumber(pub(super) u64);
 
 /// What a worker has to do with a message.
 #[derive(Debug)]
@@ -274,6 +260,7 @@ impl JobState {
             Origin::Broker(_) if pending.message.published_at.is_some() => {}
             Origin::Broker(_) => AgeHint::ArrivedAt(SystemTime::now()).attach(&mut pending.message),
         }
+        pending.attach_lane_hint();
         Box::new(Self {
             span: pending.message.span(&pending.group),
             bytes: pending.message.size(),
@@ -290,7 +277,7 @@ impl JobState {
             not_before: None,
             waiting_for: None,
             prefetch: Prefetch::Counted,
-            ticket: Ticket::default(),
+            class: Class::default(),
             start_mark: None,
             waits_for_permit: false,
             policy: None,
@@ -440,9 +427,9 @@ impl JobState {
             .filter(|_| matches!(self.task, Task::Handle))
     }
 
-    /// Returns the job's route as an index into `Policies::limited_routes`, if the route has limits.
-    pub(crate) fn limited_route(&self) -> Option<usize> {
-        self.policy.as_ref()?.limited_route
+    pub(crate) fn set_policy(&mut self, policy: Option<Arc<Policy>>) {
+        self.class.route = policy.as_ref().and_then(|policy| policy.limited_route);
+        self.policy = policy;
     }
 
     pub(crate) fn delivery(&self, comparison: &Comparison) -> Delivery {

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use inbox_core::Message;
 use inbox_core::for_consumers::ordered::IdOrder;
-use inbox_core::for_consumers::queue::Lane;
+use inbox_core::for_consumers::queue::{Lane, Owner};
 
 pub use self::checkpointing::Checkpointing;
 pub(crate) use self::comparison::Comparison;
@@ -26,7 +26,7 @@ pub(crate) use self::selector::Selector;
 pub(crate) use self::type_headers::TypeHeaders;
 use crate::broker::KeyScope;
 use crate::engine::options::own_key::OwnKey;
-use crate::engine::options::policy::{ConcurrencyLimit, LimitedRoute, Policy};
+use crate::engine::options::policy::{LimitedRoute, Policy};
 use crate::engine::options::rate::Rate;
 use crate::engine::options::retries::Retries;
 use crate::engine::options::tombstones::TombstoneKeys;
@@ -42,8 +42,26 @@ pub(crate) struct Policies {
     pub(crate) limited_routes: Vec<LimitedRoute>,
     /// The routes' rate limits. Each string is the name under which the store tracks that limit.
     pub(crate) rate_limits: Vec<(String, Rate)>,
-    pub(crate) concurrency_limits: Vec<Arc<ConcurrencyLimit>>,
+    /// The most jobs that each route with a concurrency limit runs at once.
+    pub(crate) concurrency_limits: Vec<usize>,
     pub(crate) max_timeout: Option<Duration>,
+}
+
+impl Policies {
+    /// Returns the limited route whose backlog is in the lanes of `owner`.
+    pub(crate) fn route_of(&self, owner: &Owner) -> Option<usize> {
+        let routes = self.limited_routes.iter().enumerate();
+        let positions = routes.filter_map(|(index, route)| Some((owner.position_of(&route.owner)?, index)));
+        positions.min().map(|(_, index)| index)
+    }
+
+    /// Returns a limited route, and the others that have its rate limit.
+    pub(crate) fn sharing_a_limit(&self, route: usize) -> impl Iterator<Item = usize> {
+        let rate_limit = |route: usize| self.limited_routes[route].rate_limit;
+        (0..self.limited_routes.len()).filter(move |other| {
+            *other == route || rate_limit(route).is_some() && rate_limit(route) == rate_limit(*other)
+        })
+    }
 }
 
 #[derive(Debug)]
@@ -56,6 +74,9 @@ pub(crate) struct Options {
     pub(crate) batch: usize,
     pub(crate) handler_input: HandlerInput,
     pub(crate) concurrency: usize,
+    pub(crate) tenant_concurrency: Option<usize>,
+    /// Selects the tenant that goes first. Random if `None`.
+    pub(crate) seed: Option<u64>,
     pub(crate) prefetch: Option<usize>,
     pub(crate) prefetch_bytes: usize,
     /// The retry policy for failed messages.
@@ -63,9 +84,6 @@ pub(crate) struct Options {
     /// The upper bound on the delay before a retry, including delays requested by a handler.
     pub(crate) max_retry_delay: Duration,
     pub(crate) wait_mode: WaitMode,
-    /// Whether we suspect a message of crashing the process if its lease expires during an attempt. `false`
-    /// for an outbox relay, which only publishes and runs no handler.
-    pub(crate) counts_crashes: bool,
     /// Whether a dead letter blocks later messages with its ordering key.
     pub(crate) blocks_keys: bool,
     pub(crate) handler_timeout: Duration,
@@ -97,6 +115,7 @@ pub(crate) struct Options {
     pub(crate) rate: Option<Rate>,
     pub(crate) policies: Policies,
     pub(crate) time: TimeSource,
+    pub(crate) startup: Startup,
     pub(crate) until: Until,
 }
 
@@ -173,6 +192,15 @@ impl WaitMode {
     }
 }
 
+/// What a consumer does before it runs its first message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Startup {
+    Full,
+    /// Send no checks, and start no extensions or gauges. For the test kit, which restarts its consumer each time it
+    /// moves its clock, and then delivers no broker messages.
+    Resumed,
+}
+
 /// Whether the group's messages are processed by handlers, or published to a broker by an outbox relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum GroupKind {
@@ -191,12 +219,13 @@ impl Default for Options {
             batch: 1,
             handler_input: HandlerInput::Message,
             concurrency: 1,
+            tenant_concurrency: None,
+            seed: None,
             prefetch: None,
             prefetch_bytes: 64 << 20,
             retry: Retries::default(),
             max_retry_delay: YEAR,
             wait_mode: WaitMode::Normal,
-            counts_crashes: true,
             blocks_keys: true,
             handler_timeout: Duration::from_secs(60),
             shutdown_timeout: Duration::from_secs(30),
@@ -217,6 +246,7 @@ impl Default for Options {
             rate: None,
             policies: Policies::default(),
             time: TimeSource::Store,
+            startup: Startup::Full,
             until: Until::Shutdown,
         }
     }
@@ -270,13 +300,17 @@ impl Options {
     /// Returns whether a route's concurrency limit, if it has one, leaves workers that other routes could use. A
     /// consumer-wide rate limit would stop those routes too.
     pub(crate) fn leaves_workers_free(&self, concurrency_limit: Option<usize>) -> bool {
-        let limit = concurrency_limit.map(|index| &self.policies.concurrency_limits[index]);
-        self.rate.is_none() && limit.is_some_and(|limit| limit.max_running < self.concurrency)
+        let limit = concurrency_limit.map(|index| self.policies.concurrency_limits[index]);
+        self.rate.is_none() && limit.is_some_and(|limit| limit < self.concurrency)
     }
 
     /// Returns the longest timeout of any step or handler.
     pub(crate) fn max_timeout(&self) -> Duration {
         self.handler_timeout.max(self.policies.max_timeout.unwrap_or_default())
+    }
+
+    pub(crate) const fn is_relay(&self) -> bool {
+        matches!(self.group, GroupKind::Outbox(_))
     }
 
     pub(crate) const fn is_leased(&self) -> bool {
@@ -351,7 +385,7 @@ impl Options {
 
     /// Returns whether a step or a relay's publisher can have effects before a transaction has checked the lease.
     pub(crate) fn acts_before_transaction(&self) -> bool {
-        self.step != StepMode::None || self.group != GroupKind::Handlers
+        self.step != StepMode::None || self.is_relay()
     }
 
     /// Returns whether one transaction can run several handler calls.
@@ -366,22 +400,27 @@ impl Options {
     /// Returns how many messages one request normally dequeues from the store. A request can be larger if many workers
     /// are idle, or if batches finish quickly.
     pub(crate) fn take_size(&self) -> usize {
-        if self.counts_crashes {
-            self.batch.max(self.concurrency)
+        if self.is_relay() {
+            // Unlike a consumer, a relay runs its messages as usual after a crash, so large dequeues do no harm. A batch
+            // for every worker at once is cheaper than several requests that must skip each other's rows.
+            self.store_slots()
         } else {
-            // This is an outbox relay. Unlike a consumer, it runs its messages as usual after a crash, so large
-            // dequeues do no harm. Dequeue a batch for every worker at once, which is cheaper than
-            // several requests that must skip each other's rows.
-            self.batch.saturating_mul(self.concurrency)
+            self.batch.max(self.concurrency)
         }
+    }
+
+    /// Returns how many jobs from the store can run at once.
+    pub(crate) fn store_slots(&self) -> usize {
+        self.store_batch().saturating_mul(self.concurrency)
     }
 
     /// Returns how many messages from the store may wait for a worker.
     ///
     /// Zero if any route has a step, a hook that runs before the transaction. Steps can be slow, so a message could
-    /// wait here for a long time while another consumer is free to run it.
+    /// wait here for a long time while another consumer is free to run it. Also zero in the test kit, which starts a
+    /// consumer for each run of a schedule, so that a prefetch would only add empty dequeues.
     pub(crate) fn store_prefetch(&self) -> usize {
-        if self.step == StepMode::None {
+        if self.step == StepMode::None && self.time == TimeSource::Store {
             self.take_size()
         } else {
             0

@@ -1,20 +1,11 @@
 //! [`Policy`]: a route's overrides of the consumer's settings, and its limits.
 
 use std::num::NonZeroU32;
-use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::for_consumers::queue::Owner;
-use parking_lot::Mutex;
 
 use super::retries::Retries;
-
-/// We dequeue enough of a route's backlog to keep its concurrency limit busy for this long. If a single run takes
-/// longer, we dequeue only as many jobs as can start now.
-const DEQUEUE_WINDOW: Duration = Duration::from_millis(100);
-
-/// The most jobs that wait in memory for one concurrency limit.
-pub(crate) const MAX_WAITERS: usize = 500;
 
 /// The consumer settings that a route can override.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -42,46 +33,16 @@ pub(crate) struct Policy {
     pub(crate) has_failure_handler: bool,
 }
 
-/// The maximum number of a route's messages that run concurrently in one process.
-#[derive(Debug)]
-pub(crate) struct ConcurrencyLimit {
-    pub(crate) max_running: usize,
-    /// A moving estimate of the time per run, or zero if unknown.
-    run_duration: Mutex<Duration>,
-}
-
-impl ConcurrencyLimit {
-    pub(crate) const fn new(max_running: usize) -> Self {
-        Self {
-            max_running,
-            run_duration: Mutex::new(Duration::ZERO),
-        }
-    }
-
-    pub(crate) fn record_run(&self, elapsed: Duration) {
-        let mut estimate = self.run_duration.lock();
-        *estimate = elapsed.max((7 * *estimate + elapsed) / 8);
-    }
-
-    /// Estimates how many runs the route can complete within `time`. Returns zero if a single run takes longer, or the
-    /// run time is unknown.
-    pub(crate) fn runs_in(&self, time: Duration) -> usize {
-        let rounds = time.as_micros().checked_div(self.run_duration.lock().as_micros());
-        (self.max_running).saturating_mul(usize::try_from(rounds.unwrap_or(0)).unwrap_or(usize::MAX))
-    }
-
-    /// Returns how many jobs are worth having in memory, beyond those that run.
-    pub(crate) fn runs_soon(&self) -> usize {
-        self.runs_in(DEQUEUE_WINDOW).min(MAX_WAITERS / 2)
-    }
-}
-
-/// A route that has a [backlog](crate::engine::parts::backlogs).
+/// A route that has a rate limit or a concurrency limit.
+///
+/// A job that the limits cannot start soon moves to a lane that the route owns, once. The due jobs in those lanes are the
+/// route's *backlog*. Dequeues take from the backlog only what the limits have room for.
 #[derive(Debug, Clone)]
 pub(crate) struct LimitedRoute {
     /// The owner of the route's lanes.
     pub(crate) owner: Owner,
-    pub(crate) concurrency: Option<Arc<ConcurrencyLimit>>,
+    /// An index into `Policies::concurrency_limits`.
+    pub(crate) concurrency_limit: Option<usize>,
     /// An index into `Policies::rate_limits`.
     pub(crate) rate_limit: Option<usize>,
 }

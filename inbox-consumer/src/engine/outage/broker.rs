@@ -6,11 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use inbox_core::for_consumers::meter;
+use inbox_core::store::internal::LogThrottle;
 use inbox_core::{ConsumerGroup, Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::{LogThrottle, OUTAGE_THRESHOLD, Outage, OutageCounter, is_fatal, with_overdue_alarm};
+use super::{OUTAGE_THRESHOLD, Outage, OutageCounter, is_fatal, with_overdue_alarm};
 use crate::broker::erased::AnyBroker;
 
 /// The minimum time between outage warnings. Without it, an outbox relay that publishes to a full queue could warn on

@@ -15,8 +15,6 @@ use std::time::Duration;
 
 use inbox_core::for_consumers::meter;
 use inbox_core::{Error, ErrorKind};
-use parking_lot::Mutex;
-use tokio::time::Instant;
 
 pub(crate) use self::broker::BrokerHealth;
 pub(crate) use self::effects::EffectSnapshot;
@@ -89,25 +87,6 @@ async fn with_overdue_alarm<F: Future + Unpin>(
         () = overdue => report(),
     }
     request.await
-}
-
-/// Lets a warning through at most once per interval.
-#[derive(Default)]
-pub(crate) struct LogThrottle(Mutex<Option<Instant>>);
-
-impl LogThrottle {
-    pub(crate) fn allows(&self, interval: Duration) -> bool {
-        let mut last = self.0.lock();
-        let is_due = last.is_none_or(|last| last.elapsed() >= interval);
-        if is_due {
-            *last = Some(Instant::now());
-        }
-        is_due
-    }
-
-    fn reset(&self) {
-        *self.0.lock() = None;
-    }
 }
 
 #[cfg(test)]

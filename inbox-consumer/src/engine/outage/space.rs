@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use foldhash::HashMap;
 use inbox_core::for_consumers::meter;
-use inbox_core::store::internal::cut_text;
+use inbox_core::store::internal::{LogThrottle, cut_text};
 use inbox_core::{Error, MessageId, PendingMessage};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::Span;
 
-use super::{EffectSnapshot, LogThrottle, OUTAGE_THRESHOLD};
+use super::{EffectSnapshot, OUTAGE_THRESHOLD};
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 

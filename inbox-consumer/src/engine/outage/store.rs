@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use inbox_core::for_consumers::meter;
+use inbox_core::store::internal::LogThrottle;
 use inbox_core::{ConsumerGroup, Error, ErrorKind, Key, MessageId, Result, Transactions};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -12,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::effects::EffectTracker;
 use super::space::SpaceMonitor;
-use super::{LogThrottle, OUTAGE_THRESHOLD, Outage, OutageCounter, is_fatal, with_overdue_alarm};
+use super::{OUTAGE_THRESHOLD, Outage, OutageCounter, is_fatal, with_overdue_alarm};
 use crate::engine::store::{AnyInbox, with_store_timeout};
 
 const MIN_BACKOFF: Duration = Duration::from_millis(50);

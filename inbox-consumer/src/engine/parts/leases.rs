@@ -20,6 +20,8 @@ pub(crate) struct Leases {
     held: Mutex<HashMap<MessageId, HeldLease>>,
     /// Wakes the tasks that are waiting in [`Leases::lost`].
     changed: Notify,
+    /// Wakes the tasks that are waiting in [`Leases::renewed`].
+    renewed: Notify,
 }
 
 struct HeldLease {
@@ -43,6 +45,7 @@ impl Leases {
             duration,
             held: Mutex::default(),
             changed: Notify::new(),
+            renewed: Notify::new(),
         }
     }
 
@@ -112,6 +115,11 @@ impl Leases {
         }
     }
 
+    /// Waits until the next periodic renewal has succeeded.
+    pub(crate) async fn renewed(&self) {
+        self.renewed.notified().await;
+    }
+
     pub(crate) fn renewal_interval(&self) -> Duration {
         (self.duration / 3).max(Duration::from_millis(1))
     }
@@ -121,8 +129,10 @@ impl Leases {
         stop.run_until_cancelled(async {
             loop {
                 sleep(self.renewal_interval()).await;
-                if let Ok(Err(error)) = timeout(self.duration, self.renew()).await {
-                    tracing::debug!(%error, "cannot renew leases; trying again");
+                match timeout(self.duration, self.renew()).await {
+                    Ok(Ok(())) => self.renewed.notify_waiters(),
+                    Ok(Err(error)) => tracing::debug!(%error, "cannot renew leases; trying again"),
+                    Err(_) => {}
                 }
             }
         })

@@ -49,7 +49,7 @@ impl LockTimeouts {
                 error = error.details(),
                 help = "No messages are lost. `error` says what timed out, and `waited` is the total wait. Look for a \
                         long transaction, such as a migration; if the connection pool is exhausted, enlarge it. See \
-                        docs/src/runbooks/locked-row.md for a query that lists open transactions.",
+                        docs/src/runbooks/store-unavailable.md for a query that lists open transactions.",
                 "transactions keep timing out waiting for a database lock or a pooled connection; retrying, so \
                  messages are delayed"
             );

@@ -1,17 +1,13 @@
 //! [`Parts`]: the state that the sources and workers of a running consumer share.
 
-pub(crate) mod backlogs;
 pub(crate) mod commits;
 pub(crate) mod drain;
 pub(crate) mod gap_check;
-pub(crate) mod known_lanes;
 mod leases;
 mod lock_timeouts;
 mod lookup_batcher;
-pub(crate) mod missing_destinations;
 pub(crate) mod rate_limiter;
 pub(crate) mod reused_ids;
-mod take_limit;
 pub(crate) mod throttle;
 
 use std::sync::Arc;
@@ -23,15 +19,12 @@ use inbox_core::{Error, ErrorKind, Inbox, InboxStore, PendingMessage, Result, Sc
 use tokio::sync::{Mutex, Notify};
 use tokio_util::sync::CancellationToken;
 
-use self::backlogs::{BacklogId, Backlogs, Evidence};
 use self::drain::Drain;
 use self::gap_check::GapCheckStatus;
-use self::known_lanes::{KnownLanes, add_lane};
 use self::lock_timeouts::LockTimeouts;
 use self::lookup_batcher::LookupBatcher;
-use self::missing_destinations::MissingDestinations;
+use self::rate_limiter::RateLimiter;
 use self::reused_ids::ReusedIds;
-use self::take_limit::TakeLimit;
 use self::throttle::Throttle;
 use crate::broker::erased::AnyBroker;
 use crate::engine::acks::Acknowledger;
@@ -41,6 +34,7 @@ use crate::engine::options::{Checkpointing, Options, Until};
 use crate::engine::outage::{BrokerHealth, StoreHealth};
 use crate::engine::parts::commits::Commits;
 use crate::engine::parts::leases::Leases;
+use crate::engine::planner::missing_destinations::MissingDestinations;
 use crate::engine::status::LiveStatus;
 use crate::engine::store::AnyInbox;
 
@@ -60,7 +54,8 @@ pub(crate) struct Parts {
     pub(crate) broker_health: Arc<BrokerHealth>,
     /// Always empty, except in a relay.
     pub(crate) missing_destinations: parking_lot::Mutex<MissingDestinations>,
-    pub(crate) backlogs: Backlogs,
+    /// `None` if no rate limit applies.
+    pub(crate) rates: Option<Arc<dyn RateLimiter>>,
     /// The [signature](Lane::signature) that we add to the lanes of messages that we cannot run.
     pub(crate) signature: String,
     /// Validates each dequeued message. An error means that the message is not meant for this consumer, and stops the
@@ -80,11 +75,9 @@ pub(crate) struct Shard {
     /// period, so that stores without this API can still be used.
     pub(crate) upkeep: Option<Inbox<AnyUpkeep>>,
     pub(crate) leases: Arc<Leases>,
-    pub(crate) take_limit: TakeLimit,
     /// Signaled when a dequeue shows that the store has no message with an expired lease to hand out. If such a message
     /// exists anyway, its row may be locked, and `waits::expired_leases` checks for that.
     pub(crate) no_expired_lease: Notify,
-    pub(crate) lanes: parking_lot::Mutex<KnownLanes>,
     pub(crate) health: Arc<StoreHealth>,
     pub(crate) pause: Arc<Pause>,
     pub(crate) gap_check: Arc<GapCheckStatus>,
@@ -171,9 +164,7 @@ impl Parts {
         let has_log = options.checkpointing != Checkpointing::Off && broker.log().is_some();
         let shard = |ShardStore { inbox, upkeep }| Shard {
             leases: Arc::new(Leases::new(inbox.clone(), options.lease)),
-            take_limit: TakeLimit::new(&options),
             no_expired_lease: Notify::new(),
-            lanes: parking_lot::Mutex::default(),
             health: Arc::new(StoreHealth::new(group.clone(), shutdown.clone())),
             pause: Arc::default(),
             gap_check: Arc::new(GapCheckStatus::new(has_log && inbox.store().checkpoints().is_some())),
@@ -187,7 +178,7 @@ impl Parts {
             upkeep,
         };
         Ok(Self {
-            backlogs: Backlogs::new(&options, signature.clone()),
+            rates: None,
             signature,
             check_taken: |_| Ok(()),
             drain: (options.until == Until::Drained).then(Arc::default),
@@ -220,29 +211,14 @@ impl Parts {
         Lane::parse(lane).is_some_and(|lane| lane.is_skipped_by(&self.signature))
     }
 
-    /// Returns the update that sends an unstarted job to the lane of its route's limits, and of its tenant.
-    pub(crate) fn move_to_own_lane(&self, job: &Job) -> Update {
-        let mut lane = self.backlogs.lane_for(job);
-        // A drain ends when a job comes around in its lane, which would say nothing about other tenants.
-        if self.drain.is_none() {
-            lane.tenant = job.pending.read_notes().tenant.unwrap_or_default();
-        }
-        let release = self.shards[job.shard].leases.release_of(job.message().lease());
-        release.lane(lane.to_string())
+    pub(crate) fn waiting_lane(&self, job: &Job) -> Lane {
+        job.waiting_lane(&self.options, &self.signature)
     }
 
-    /// Records that we have put a due job into a lane, so that the next dequeue need not discover the lane.
-    pub(crate) fn record_due_job(&self, shard: usize, name: &str) {
-        if name.is_empty() {
-            return;
-        }
-        let lane = add_lane(&mut self.shards[shard].lanes.lock().families, name)
-            .lane
-            .clone();
-        if let Some(route) = self.backlogs.route_of(&lane).filter(|_| !self.has_skipped(name)) {
-            let priority = lane.priority;
-            (self.backlogs).record(BacklogId { route, priority, shard }, Some(Evidence::Seen));
-        }
+    /// Returns the update that sends an unstarted job to the lane of its route's limits, and of its tenant.
+    pub(crate) fn move_to_own_lane(&self, job: &Job) -> Update {
+        let release = self.shards[job.shard].leases.release_of(job.message().lease());
+        release.lane(job.due_lane(&self.options, &self.signature).to_string())
     }
 
     /// Notes which broker source a delivery came from, before the delivery is stored.

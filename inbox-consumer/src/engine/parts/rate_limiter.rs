@@ -7,14 +7,7 @@ use async_trait::async_trait;
 use crate::engine::job::Job;
 use crate::engine::job::decision::Decision;
 use crate::engine::options::policy::Policy;
-
-/// One of a consumer's rate limits.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Limit {
-    Consumer,
-    /// An index into `Policies::rate_limits`.
-    Route(usize),
-}
+use crate::engine::planner::Rates;
 
 #[async_trait]
 pub(crate) trait RateLimiter: Send + Sync {
@@ -32,9 +25,6 @@ pub(crate) trait RateLimiter: Send + Sync {
     /// or else the consumer's limit. Returns `false` if there is neither.
     async fn hold(&self, policy: Option<&Policy>, delay: Duration, reason: &str) -> bool;
 
-    /// Returns how many runs a limit allows in the next moments. That many jobs are worth having in memory.
-    fn runs_soon(&self, limit: Limit) -> usize;
-
-    /// Returns whether a limit is known to allow no run in the next second.
-    fn has_long_wait(&self, limit: Limit) -> bool;
+    /// Returns what the limits allow in the next moments.
+    fn allowances(&self) -> Rates;
 }

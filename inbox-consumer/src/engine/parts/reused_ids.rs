@@ -3,13 +3,13 @@
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use inbox_core::store::internal::LogThrottle;
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Error, Message, MessageId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::engine::job::log::WarningBudget;
-use crate::engine::job::{Job, PayloadMatch, Progress};
+use crate::engine::job::{Job, PayloadMatch, Progress, log};
 use crate::engine::options::{Comparison, Options};
 
 /// The strings that Java, JavaScript and Python produce when they format a missing id.
@@ -24,7 +24,7 @@ pub(crate) struct ReusedIds {
     stores_collisions: bool,
     stores_fingerprints: AtomicBool,
     lookups: Mutex<Lookups>,
-    warnings: Mutex<WarningBudget>,
+    warnings: LogThrottle,
 }
 
 /// For how long each batch must start with a lookup of its messages' [collision ids](crate::engine::job::collision_id).
@@ -46,7 +46,7 @@ impl ReusedIds {
             stores_collisions: options.compares_payloads() && keeps_dead_letters,
             stores_fingerprints: AtomicBool::new(true),
             lookups: Mutex::new(Lookups::Always),
-            warnings: Mutex::new(WarningBudget::new()),
+            warnings: LogThrottle::new(log::WARNINGS_PER_INTERVAL),
         }
     }
 
@@ -100,14 +100,14 @@ impl ReusedIds {
         let message = job.message();
         if matches!(job.progress, Progress::Duplicate(PayloadMatch::NotCompared))
             && has_placeholder_id(message)
-            && self.warnings.lock().try_acquire()
+            && self.warnings.allows(log::WARNING_INTERVAL)
         {
             tracing::warn!(
                 code = "duplicate_placeholder_id",
                 %group, id = message.original_id, subject = message.subject, origin = message.origin,
                 help = "Have the producer set unique ids. Check your data for this message's effect; if it is missing, \
                         have the message resent with a new id. `origin` locates it in the broker. See \
-                        docs/src/runbooks/differing-duplicates.md.",
+                        docs/src/runbooks/dead-letters.md.",
                 "skipped a message as a duplicate, but its id is a placeholder like `null`; its effect is probably \
                  missing"
             );

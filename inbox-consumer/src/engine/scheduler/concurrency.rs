@@ -2,7 +2,7 @@
 //!
 //! A running job holds one of its route's *permits*. If no permit is free, the job waits in memory for up to a second,
 //! as a *waiter*. If the second passes, or there are too many waiters, the job moves to the route's
-//! [backlog](crate::engine::parts::backlogs) in the store.
+//! [backlog](crate::engine::options::policy::LimitedRoute) in the store.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,9 +12,15 @@ use inbox_core::Priority;
 use tokio::time::Instant;
 
 use crate::engine::job::{BatchLimit, Job, Task};
-use crate::engine::options::policy::{ConcurrencyLimit, MAX_WAITERS};
 
 const MAX_WAIT: Duration = Duration::from_secs(1);
+
+/// The most jobs that wait in memory for one concurrency limit.
+const MAX_WAITERS: usize = 500;
+
+/// We dequeue enough of a route's backlog to keep its concurrency limit busy for this long. If a single run takes
+/// longer, we dequeue only as many jobs as can start now.
+const DEQUEUE_WINDOW: Duration = Duration::from_millis(100);
 
 pub(crate) struct ConcurrencyLimiter {
     routes: Vec<LimitState>,
@@ -23,7 +29,9 @@ pub(crate) struct ConcurrencyLimiter {
 }
 
 struct LimitState {
-    limit: Arc<ConcurrencyLimit>,
+    max_running: usize,
+    /// A moving estimate of the time per run, or zero if unknown.
+    run_duration: Duration,
     /// Each [`Permit`] holds a clone, so the reference count gives the number of running jobs.
     permits: Arc<()>,
     /// The jobs that wait in memory for this limit, as a map from priority and arrival number to the deadline of the
@@ -37,9 +45,10 @@ pub(crate) struct Permit {
 }
 
 impl ConcurrencyLimiter {
-    pub(super) fn new(limits: &[Arc<ConcurrencyLimit>]) -> Self {
-        let route = |limit| LimitState {
-            limit: Arc::clone(limit),
+    pub(super) fn new(limits: &[usize]) -> Self {
+        let route = |limit: &usize| LimitState {
+            max_running: *limit,
+            run_duration: Duration::ZERO,
             permits: Arc::default(),
             waiters: BTreeMap::new(),
         };
@@ -67,15 +76,17 @@ impl ConcurrencyLimiter {
     /// - In memory: returns the deadline of the wait.
     /// - In the store: sets the job's task to [`Task::JoinBacklog`] and returns `None`.
     pub(super) fn wait_or_backlog(&mut self, job: &mut Job, now: Instant) -> Option<Instant> {
-        let LimitState { limit, waiters, .. } = &mut self.routes[job.concurrency_limit()?];
-        let rank = (job.pending.priority(), job.arrival);
+        let route = &mut self.routes[job.concurrency_limit()?];
+        let (max_running, runs_in_time) = (route.max_running, route.runs_in(MAX_WAIT / 2));
+        let waiters = &mut route.waiters;
+        let rank = (job.class.priority, job.arrival);
         waiters.remove(&rank);
         let ahead = waiters.range(..rank).filter(|(_, end)| now <= **end).take(MAX_WAITERS);
         // A job that has waited in the backlog would lose its position there, so the next ones to run keep waiting.
-        let max_ahead = match (job.ticket.is_from_backlog, job.waits_for_permit) {
+        let max_ahead = match (job.class.is_from_backlog, job.waits_for_permit) {
             (true, false) => MAX_WAITERS,
-            (true, true) => limit.max_running,
-            (false, false) => limit.runs_in(MAX_WAIT / 2).max(limit.max_running).min(MAX_WAITERS),
+            (true, true) => max_running,
+            (false, false) => runs_in_time.max(max_running).min(MAX_WAITERS),
             (false, true) => 0,
         };
         // The store would not keep the result of a step.
@@ -92,14 +103,20 @@ impl ConcurrencyLimiter {
     pub(super) fn start(&mut self, job: &mut Job) -> Option<Permit> {
         let route = &mut self.routes[job.concurrency_limit()?];
         job.waits_for_permit = false;
-        route.waiters.remove(&(job.pending.priority(), job.arrival));
+        route.waiters.remove(&(job.class.priority, job.arrival));
         Some(Permit {
             _ref: Arc::clone(&route.permits),
         })
     }
 
-    pub(super) fn finish(&self, limit_index: usize, elapsed: Duration) {
-        self.routes[limit_index].limit.record_run(elapsed);
+    pub(super) fn finish(&mut self, limit_index: usize, elapsed: Duration) {
+        let estimate = &mut self.routes[limit_index].run_duration;
+        *estimate = elapsed.max((7 * *estimate + elapsed) / 8);
+    }
+
+    /// Returns how many of a route's jobs are worth having in memory, beyond those that run.
+    pub(crate) fn runs_soon(&self, limit_index: usize) -> usize {
+        self.routes[limit_index].runs_in(DEQUEUE_WINDOW).min(MAX_WAITERS / 2)
     }
 
     /// Removes the next job from the wait list of a concurrency limit. Returns the deadline of its wait and its arrival
@@ -112,6 +129,13 @@ impl ConcurrencyLimiter {
 
 impl LimitState {
     fn is_full(&self) -> bool {
-        Arc::strong_count(&self.permits) > self.limit.max_running
+        Arc::strong_count(&self.permits) > self.max_running
+    }
+
+    /// Estimates how many runs the route can complete within `time`. Returns zero if a single run takes longer, or the
+    /// run time is unknown.
+    fn runs_in(&self, time: Duration) -> usize {
+        let rounds = time.as_micros().checked_div(self.run_duration.as_micros());
+        (self.max_running).saturating_mul(usize::try_from(rounds.unwrap_or(0)).unwrap_or(usize::MAX))
     }
 }

@@ -7,6 +7,8 @@
 //! - A job that has yet to run its step is the first of its key in a batch, because steps run before all handlers.
 //! - A route never exceeds its [concurrency limit](concurrency). Jobs that wait for the limit block only their own
 //!   keys.
+//! - A free worker goes to the highest priority, and within that to the tenant with the fewest running jobs. No tenant
+//!   exceeds its concurrency limit.
 //! - With batching, two batches never run [the same message](duplicates) at once, because one would block the other.
 //! - A job that may cause crashes runs [alone](BatchLimit::Alone).
 //! - [Suspects](suspects) move to the store without waiting for a worker.
@@ -14,8 +16,9 @@
 //! - Jobs that keep failing on [conflicts](crate::engine::job::conflicts) or a full disk leave half of the time to
 //!   other jobs.
 //! - An unavailable shard gets no new batches, and its running batches do not block other shards.
-//! - The number and total size of jobs are bounded, as long as the sources respect [`Scheduler::remaining_capacity`].
+//! - The number and total size of jobs are bounded, as long as the sources respect [`Scheduler::capacity`].
 
+mod census;
 mod concurrency;
 mod duplicates;
 mod key_queue;
@@ -25,6 +28,7 @@ mod running;
 mod suspects;
 #[cfg(test)]
 mod tests;
+mod turns;
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -34,14 +38,18 @@ use foldhash::HashMap;
 use inbox_core::MessageId;
 use tokio::time::Instant;
 
+use self::census::{Census, Change};
 pub(crate) use self::concurrency::{ConcurrencyLimiter, Permit};
 use self::duplicates::DuplicateGuard;
 use self::key_queue::KeyQueue;
 use self::load::BySource;
 pub(crate) use self::load::{Load, Source};
-use self::ready::{Entry, Key, Ready};
+use self::ready::{Entry, Key};
 use self::running::Running;
 use self::suspects::Suspects;
+pub(crate) use self::turns::Shares;
+use self::turns::{Admission, Turns};
+use crate::engine::job::class::Class;
 use crate::engine::job::{BatchLimit, Job, Prefetch, Task, WaitingFor};
 use crate::engine::options::Options;
 
@@ -73,12 +81,15 @@ pub(crate) struct Scheduler {
     capacity: BySource<Load>,
     /// The load of all waiting and running jobs.
     held: BySource<Load>,
+    pub(crate) census: Census,
+    shares: Shares,
+    tenant_limit: Option<usize>,
     /// The last sequence number that we assigned. A job or key gets the next number when it joins the back of the
     /// queue.
     arrivals: u64,
     keys: HashMap<Key, KeyQueue>,
     /// The ready queues by shard index. Only shards with ready jobs have an entry.
-    ready: BySource<BTreeMap<usize, Ready>>,
+    ready: BySource<BTreeMap<usize, Turns>>,
     delayed: BTreeMap<(Instant, u64), Entry<Job>>,
     /// Jobs that keep failing on conflicts or a full disk do not start before this time, so that other jobs get to run.
     yield_until: Option<Instant>,
@@ -124,6 +135,8 @@ pub(crate) struct Reservation {
     pub(crate) shard: usize,
     keys: Vec<Key>,
     ids: Vec<MessageId>,
+    /// The classes of the jobs, if they are from the store.
+    classes: Vec<Class>,
     load: Load,
     batch_limit: BatchLimit,
     /// The index of the route concurrency limit that this batch counts toward. If set, the batch has exactly one job.
@@ -203,6 +216,9 @@ impl Scheduler {
             batch_bytes: options.batch_bytes(),
             capacity,
             held: BySource::default(),
+            census: Census::default(),
+            shares: Shares::UNLIMITED,
+            tenant_limit: options.tenant_concurrency,
             arrivals: 0,
             keys: HashMap::default(),
             ready: BySource::default(),
@@ -220,14 +236,18 @@ impl Scheduler {
         }
     }
 
-    /// Returns how many more messages and bytes we may accept from `source`. `extra` raises the message limit, but not
-    /// the byte limit.
-    pub(crate) fn remaining_capacity(&self, source: Source, extra: usize) -> Load {
-        let mut remaining = self.capacity[source];
-        remaining.messages = remaining.messages.saturating_add(extra);
-        remaining += self.delayed_allowance(source);
-        remaining -= self.held[source];
-        remaining
+    /// Returns how many messages and bytes we may hold from `source`. `extra` raises the message limit, but not the byte
+    /// limit.
+    pub(crate) fn capacity(&self, source: Source, extra: usize) -> Load {
+        let mut capacity = self.capacity[source];
+        capacity.messages = capacity.messages.saturating_add(extra);
+        capacity += self.delayed_allowance(source);
+        capacity
+    }
+
+    /// Returns the load of the waiting and running jobs from `source`.
+    pub(crate) fn held(&self, source: Source) -> Load {
+        self.held[source]
     }
 
     /// Returns the count and size of the delayed jobs from `source` that do not count toward the prefetch limit.
@@ -265,9 +285,35 @@ impl Scheduler {
         self.held[Source::Broker].messages + self.held[Source::Store].messages == 0
     }
 
-    /// Returns whether any job from `source` is ready to run, even if its shard is currently unavailable.
-    pub(crate) fn has_ready_jobs_from(&self, source: Source) -> bool {
-        !self.ready[source].is_empty()
+    /// Returns how many jobs and keys from `source` are ready, even if their shard is unavailable or their tenant is at
+    /// its limit.
+    pub(crate) fn ready_from(&self, source: Source) -> usize {
+        self.ready[source].values().map(Turns::len).sum()
+    }
+
+    /// Returns whether a job from `source` could start on a free worker, whatever the [shares](Self::set_shares).
+    pub(crate) fn can_start_from(&self, source: Source) -> bool {
+        let admission = self.admission(source, Shares::UNLIMITED);
+        (self.ready[source].values()).any(|ready| ready.next(admission.as_ref()).is_some())
+    }
+
+    fn admission(&self, source: Source, shares: Shares) -> Option<Admission<'_>> {
+        (source == Source::Store).then_some(Admission {
+            census: &self.census,
+            shares,
+            tenant_limit: self.tenant_limit,
+        })
+    }
+
+    /// Keeps workers free for the tenants whose jobs are about to be dequeued.
+    pub(crate) const fn set_shares(&mut self, shares: Shares) {
+        self.shares = shares;
+    }
+
+    /// Returns whether a job runs [alone](BatchLimit::Alone), or waits to do so.
+    pub(crate) fn is_isolating(&self) -> bool {
+        let is_next = |(shard, ready): (&usize, &Turns)| ready.has_isolated() && self.running.is_available(*shard);
+        !matches!(self.solo, Solo::None) || self.ready[Source::Store].iter().any(is_next)
     }
 
     /// Returns whether a job with an ordering key waits or runs.
@@ -289,7 +335,7 @@ impl Scheduler {
         }
     }
 
-    /// Sets whether several jobs may run in one transaction.
+    /// Sets whether several handlers may run in one transaction.
     pub(crate) const fn allow_batches(&mut self, allows: bool) {
         self.batch_limit = BatchLimit::AtMost(if allows { usize::MAX } else { 1 });
     }
@@ -413,6 +459,7 @@ impl Scheduler {
             source,
             keys,
             ids,
+            classes,
             load,
             batch_limit,
             shard,
@@ -423,6 +470,9 @@ impl Scheduler {
         drop(permit);
         self.running.finish(source, shard);
         self.held[source] -= load;
+        for class in classes {
+            self.census.record(class, Change::Finish);
+        }
         self.yield_until = self.yield_until.max(finished.yield_until);
         if batch_limit == BatchLimit::Alone && matches!(self.solo, Solo::Running(solo_shard) if solo_shard == shard) {
             self.solo = Solo::None;
@@ -455,7 +505,7 @@ impl Scheduler {
                 followers.extend(queue.remove_after(position.arrival));
             }
         }
-        self.held[Source::Store] -= followers.iter().map(Load::of).sum();
+        self.forget(&followers);
         for key in keys {
             if self.keys.get_mut(&key).is_some_and(|queue| queue.finish_batch(source)) {
                 self.draining.0.push(key);
@@ -467,9 +517,9 @@ impl Scheduler {
     }
 
     /// Removes and returns dequeued jobs that are still waiting for their first worker, so that the caller can give
-    /// them back to the store.
+    /// them back to the store. Keeps those that must run alone, which would each stop all workers again later.
     pub(crate) fn remove_unstarted(&mut self) -> Vec<Job> {
-        let can_release = |job: &Job| !job.has_started;
+        let can_release = |job: &Job| !job.has_started && job.batch_limit != BatchLimit::Alone;
         let mut removed = Vec::new();
         for mut ready in mem::take(&mut self.ready[Source::Store]).into_values() {
             while let Some(entry) = ready.pop() {
@@ -486,8 +536,16 @@ impl Scheduler {
                 }
             }
         }
-        self.held[Source::Store] -= removed.iter().map(Load::of).sum();
+        self.forget(&removed);
         removed
+    }
+
+    /// Stops counting jobs from the store that were waiting.
+    fn forget(&mut self, jobs: &[Job]) {
+        for job in jobs {
+            self.held[Source::Store] -= Load::of(job);
+            self.census.record(job.class, Change::Remove);
+        }
     }
 
     /// Removes and returns the ordering keys that are paused until the next dequeue shows whether the store has more
@@ -517,6 +575,9 @@ impl Scheduler {
 
     fn insert(&mut self, job: Job) {
         self.held[Source::of(&job)] += Load::of(&job);
+        if Source::of(&job) == Source::Store {
+            self.census.record(job.class, Change::Add);
+        }
         let Some(key) = job.key() else {
             return self.enqueue(Entry::Job(job));
         };
@@ -585,10 +646,10 @@ impl Scheduler {
                     .or_default()
                     .insert_isolated(entry);
             }
-            _ => self.ready[Source::of(job)]
-                .entry(job.shard)
-                .or_default()
-                .insert(rank, entry),
+            _ => {
+                let ready = self.ready[Source::of(job)].entry(job.shard).or_default();
+                ready.insert(job.class, rank, entry);
+            }
         }
     }
 
@@ -604,30 +665,30 @@ impl Scheduler {
         let sources = [Source::Store, Source::Broker]
             .into_iter()
             .filter(|source| !self.is_held(*source));
-        let ready = sources.filter(|source| {
-            self.ready[*source]
-                .keys()
-                .any(|shard| self.running.is_available(*shard))
-        });
+        let ready = sources.filter(|source| self.next_shard(*source).is_some());
         ready.min_by_key(|source| (self.running.of(*source), self.worker_time[*source]))
     }
 
-    /// Builds a batch that begins with the first ready job of `source`.
+    /// Returns the available shard whose job from `source` should start next.
+    fn next_shard(&self, source: Source) -> Option<usize> {
+        let admission = self.admission(source, self.shares);
+        let available = (self.ready[source].iter()).filter(|(shard, _)| self.running.is_available(**shard));
+        let firsts = available.filter_map(|(shard, ready)| Some((ready.next(admission.as_ref())?.1, *shard)));
+        firsts.min().map(|(_, shard)| shard)
+    }
+
+    /// Builds a batch that begins with the next job of `source`.
     fn build_batch(&mut self, source: Source, now: Instant) -> Option<Batch> {
-        let idle_workers = self.idle_workers();
-        let shards = self.ready[source]
-            .iter_mut()
-            .filter(|(shard, _)| self.running.is_available(**shard));
-        let (&shard, ready) = shards.min_by_key(|(_, ready)| ready.first().map(|(rank, _)| rank))?;
+        let (idle_workers, shard) = (self.idle_workers(), self.next_shard(source)?);
+        let mut ready = self.ready[source].remove(&shard)?;
         // No other worker can run a key while it is in this batch. Take only a fair share of the ready keys, so that
         // the other idle workers get some too.
         let max_keys = ready.len().div_ceil(idle_workers);
         let mut batch = Batch::new(source, shard);
-        batch.reservation.batch_limit = self.batch_limit;
         batch.jobs.reserve(ready.len().min(self.batch));
         let yield_until = self.yield_until.filter(|time| now < *time);
-        while let Some(first) = ready.first_mut() {
-            let job = match first {
+        while let Some((position, _)) = ready.next(self.admission(source, self.shares).as_ref()) {
+            let job = match ready.get_mut(position)? {
                 Entry::Job(job) => job,
                 Entry::Key(key) => self.keys.get_mut(key)?.first_mut(source)?,
             };
@@ -638,13 +699,18 @@ impl Scheduler {
             };
             if let Some(time) = delay {
                 job.not_before = Some(time);
-                self.delayed.insert((time, job.arrival), ready.pop()?);
+                self.delayed.insert((time, job.arrival), ready.remove(position)?);
                 continue;
             }
             if batch.reservation.keys.len() == max_keys || !batch.accepts(job, self.batch_bytes, now) {
                 break;
             }
-            match ready.pop()? {
+            // Parking runs no handler, so it needs no isolation.
+            if !matches!(job.task, Task::Park(_)) {
+                batch.reservation.batch_limit = batch.reservation.batch_limit.min(self.batch_limit);
+            }
+            let length = batch.jobs.len();
+            match ready.remove(position)? {
                 Entry::Job(job) => self.duplicates.admit(job).into_iter().for_each(|job| batch.push(job)),
                 Entry::Key(key) => {
                     let queue = self.keys.get_mut(&key)?;
@@ -658,9 +724,13 @@ impl Scheduler {
                     batch.reservation.keys.push(key);
                 }
             }
+            for job in batch.jobs[length..].iter().filter(|_| source == Source::Store) {
+                self.census.record(job.class, Change::Start);
+                batch.reservation.classes.push(job.class);
+            }
         }
-        if ready.first().is_none() {
-            self.ready[source].remove(&shard);
+        if ready.len() > 0 {
+            self.ready[source].insert(shard, ready);
         }
         if batch.jobs.is_empty() {
             return self.build_batch(self.next_source()?, now);
@@ -679,6 +749,7 @@ impl Batch {
             shard,
             keys: Vec::new(),
             ids: Vec::new(),
+            classes: Vec::new(),
             load: Load::default(),
             batch_limit: BatchLimit::AtMost(usize::MAX),
             limit_index: None,

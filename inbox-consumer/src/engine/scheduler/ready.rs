@@ -34,20 +34,9 @@ pub(super) struct Ready {
     jobs: VecDeque<Job>,
     /// Ordering keys by their position in the queue. This is a map because a key can be inserted at any position.
     keys: BTreeMap<u64, Key>,
-    /// Entries that go before all others, because their job must run alone. If other jobs started between two of them,
-    /// every route would also have to wait for those jobs to finish.
-    isolated: VecDeque<Entry<Job>>,
 }
 
 impl Ready {
-    pub(super) fn len(&self) -> usize {
-        self.jobs.len() + self.keys.len() + self.isolated.len()
-    }
-
-    pub(super) fn insert_isolated(&mut self, entry: Entry<Job>) {
-        self.isolated.push_back(entry);
-    }
-
     pub(super) fn insert(&mut self, rank: u64, entry: Entry<Job>) {
         match entry {
             Entry::Job(job) => insert_by_arrival(&mut self.jobs, job),
@@ -55,39 +44,31 @@ impl Ready {
         }
     }
 
-    /// Returns the first entry, and its rank.
-    pub(super) fn first(&self) -> Option<(u64, Entry<&Job, &Key>)> {
-        match self.isolated.front() {
-            Some(Entry::Job(job)) => return Some((0, Entry::Job(job))),
-            Some(Entry::Key(key)) => return Some((0, Entry::Key(key))),
-            None => {}
-        }
-        let job = self.jobs.front().map(|job| (job.arrival, Entry::Job(job)));
-        let key = self.keys.first_key_value().map(|(rank, key)| (*rank, Entry::Key(key)));
-        job.into_iter().chain(key).min_by_key(|(rank, _)| *rank)
+    pub(super) fn first_rank(&self) -> Option<u64> {
+        let job = self.jobs.front().map(|job| job.arrival);
+        job.into_iter().chain(self.keys.keys().next().copied()).min()
+    }
+
+    fn starts_with_job(&self) -> bool {
+        self.jobs
+            .front()
+            .is_some_and(|job| Some(job.arrival) == self.first_rank())
     }
 
     pub(super) fn first_mut(&mut self) -> Option<Entry<&mut Job, &Key>> {
-        if !self.isolated.is_empty() {
-            return self.isolated.front_mut().map(|entry| match entry {
-                Entry::Job(job) => Entry::Job(job),
-                Entry::Key(key) => Entry::Key(&*key),
-            });
-        }
-        match self.first()?.1 {
-            Entry::Job(_) => self.jobs.front_mut().map(Entry::Job),
-            Entry::Key(_) => self.keys.values().next().map(Entry::Key),
+        if self.starts_with_job() {
+            self.jobs.front_mut().map(Entry::Job)
+        } else {
+            self.keys.values().next().map(Entry::Key)
         }
     }
 
     /// Removes the first entry.
     pub(super) fn pop(&mut self) -> Option<Entry<Job>> {
-        if let Some(entry) = self.isolated.pop_front() {
-            return Some(entry);
-        }
-        match self.first()?.1 {
-            Entry::Job(_) => self.jobs.pop_front().map(Entry::Job),
-            Entry::Key(_) => self.keys.pop_first().map(|(_, key)| Entry::Key(key)),
+        if self.starts_with_job() {
+            self.jobs.pop_front().map(Entry::Job)
+        } else {
+            self.keys.pop_first().map(|(_, key)| Entry::Key(key))
         }
     }
 }

@@ -94,7 +94,8 @@ impl Model {
 
     fn add_job(&mut self, mut job: Job, key: Option<usize>, bytes: usize) {
         let source = Source::of(&job);
-        let remaining = self.scheduler.remaining_capacity(source, 0);
+        let mut remaining = self.scheduler.capacity(source, 0);
+        remaining -= self.scheduler.held(source);
         if remaining.messages == 0 || remaining.bytes == 0 {
             return;
         }
@@ -312,13 +313,27 @@ fn slow_retries_get_half_of_the_time() {
 }
 
 #[test]
+fn only_parking_shares_a_transaction_while_batches_are_disabled() {
+    for (reason, expected) in [(None, 1), (Some(ParkReason::Throttled), 3)] {
+        let mut scheduler = Scheduler::new(&options(3, 1));
+        scheduler.allow_batches(false);
+        for bytes in 0..3 {
+            let mut job = job(Source::Broker, None, bytes, 3);
+            job.task = reason.map_or(Task::Handle, Task::Park);
+            scheduler.add(job);
+        }
+        assert_eq!(scheduler.next_batch(Instant::now()).unwrap().jobs.len(), expected);
+    }
+}
+
+#[test]
 fn jobs_behind_a_delayed_one_are_limited() {
     let mut scheduler = Scheduler::new(&options(1, 1));
     let mut delayed = job(Source::Broker, Some(0), 0, 1);
     delayed.not_before = Some(Instant::now() + Duration::from_secs(1));
     scheduler.add(delayed);
     for _ in 0..2 * DELAYED_ALLOWANCE.messages {
-        if scheduler.remaining_capacity(Source::Broker, 0).messages > 0 {
+        if scheduler.capacity(Source::Broker, 0).messages > scheduler.held(Source::Broker).messages {
             scheduler.add(job(Source::Broker, Some(0), 0, 1));
         }
     }

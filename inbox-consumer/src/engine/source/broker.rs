@@ -7,7 +7,7 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use inbox_core::for_consumers::queue::IdNote;
-use inbox_core::store::internal::cut_text;
+use inbox_core::store::internal::{LogThrottle, cut_text};
 use inbox_core::{Error, PendingMessage, PendingState, Result};
 use tokio::time::{Instant, sleep_until};
 use tracing::Span;
@@ -17,15 +17,14 @@ use super::gate::{Gate, GateEvent};
 use crate::broker::erased::AnyReceipt;
 use crate::broker::{DeliveryOrder, FetchLimit, Fetched};
 use crate::engine::acks::Reply;
-use crate::engine::acks::outcomes::DeliveryOutcome;
 use crate::engine::counts::Reordering;
 use crate::engine::job::log::LogContext;
-use crate::engine::job::{DeliveryNumber, Job, JobState, Origin, ParkReason, Task, Trust};
+use crate::engine::job::{BatchLimit, DeliveryNumber, Job, JobState, Origin, ParkReason, Task, Trust};
 use crate::engine::options::tombstones::{is_tombstone, unknown_key_error};
 use crate::engine::options::unrouted::no_route_error;
 use crate::engine::options::{Sources, WaitMode};
-use crate::engine::outage::LogThrottle;
 use crate::engine::parts::Parts;
+use crate::engine::planner::Planner;
 use crate::engine::scheduler::{Scheduler, Source};
 use crate::engine::source::sharding::{check_switch, shard_of};
 use crate::panics::{Callback, catch_panic};
@@ -117,13 +116,13 @@ impl<'p> BrokerSource<'p> {
     }
 
     /// Gives new jobs to the scheduler. An error stops the consumer.
-    pub(crate) fn receive(&mut self, event: Event, scheduler: &mut Scheduler) -> Result<()> {
+    pub(crate) fn receive(&mut self, event: Event, planner: &Planner, scheduler: &mut Scheduler) -> Result<()> {
         match event {
             Event::Fetched(deliveries) => {
                 let checked = deliveries.iter().try_for_each(|fetched| self.check(fetched));
                 // Register the deliveries even if one is invalid and stops the consumer. Shutdown can only nack
                 // deliveries that are registered.
-                self.admit(deliveries, scheduler);
+                self.admit(deliveries, planner, scheduler);
                 checked?;
             }
             Event::Gate(GateEvent::Released {
@@ -134,7 +133,7 @@ impl<'p> BrokerSource<'p> {
                 for (index, reread) in in_doubt {
                     passed[index].mark_reread(reread, &self.parts.options);
                 }
-                self.schedule(passed, scheduler);
+                self.schedule(passed, planner, scheduler);
                 self.skip(skipped);
             }
             Event::Gate(GateEvent::Lost(messages)) => {
@@ -142,9 +141,13 @@ impl<'p> BrokerSource<'p> {
                 for (mut fetched, reread, acked) in messages {
                     self.check(&fetched)?;
                     let is_overtaken = std::mem::take(&mut fetched.is_out_of_order);
-                    let mut job = job(parts, &self.order, fetched, Instant::now(), |_| {
-                        parts.acks.open_reread(acked)
-                    });
+                    let mut job = job(
+                        parts,
+                        &self.order,
+                        fetched,
+                        Instant::now(),
+                        parts.acks.open_reread(acked),
+                    );
                     job.mark_reread(reread, &parts.options);
                     if is_overtaken && job.key().is_some() {
                         parts.counts.out_of_order(&job, Reordering::Gap);
@@ -179,7 +182,7 @@ impl<'p> BrokerSource<'p> {
         }
     }
 
-    fn admit(&mut self, mut deliveries: Deliveries, scheduler: &mut Scheduler) {
+    fn admit(&mut self, mut deliveries: Deliveries, planner: &Planner, scheduler: &mut Scheduler) {
         self.log_redelivery(&deliveries);
         let parts = self.parts;
         let now = Instant::now();
@@ -189,11 +192,10 @@ impl<'p> BrokerSource<'p> {
             (control, deliveries) = deliveries.into_iter().partition(|fetched| fetched.is_control);
             self.ack_control(control, arrived_at);
         }
-        let jobs = deliveries.into_iter().map(|mut fetched| {
-            let outcome = arrived_at.and_then(|time| DeliveryOutcome::new(&fetched, time));
+        let numbers = parts.acks.open(&deliveries, arrived_at);
+        let jobs = deliveries.into_iter().zip(numbers).map(|(mut fetched, number)| {
             let position = fetched.position.take();
-            let open = |receipt| parts.acks.open(receipt, outcome);
-            (position, job(parts, &self.order, fetched, now, open))
+            (position, job(parts, &self.order, fetched, now, number))
         });
         let jobs: Vec<_> = jobs.collect();
         self.may_fetch_suspects = jobs.last().is_some_and(|(_, job)| job.is_suspect());
@@ -201,30 +203,33 @@ impl<'p> BrokerSource<'p> {
             self.suspects_expected_at = Some(now);
         }
         let passed = self.gate.admit(jobs);
-        self.schedule(passed, scheduler);
+        self.schedule(passed, planner, scheduler);
     }
 
     /// Acks [control messages](Fetched::is_control). They bypass the gate, because they have no effects to repeat or
     /// lose.
     fn ack_control(&self, deliveries: Deliveries, arrived_at: Option<Instant>) {
         let Parts { acks, shards, .. } = self.parts;
-        let replies = deliveries.into_iter().map(|fetched| {
-            let outcome = arrived_at.and_then(|time| DeliveryOutcome::new(&fetched, time));
+        let numbers = acks.open(&deliveries, arrived_at);
+        let replies = deliveries.into_iter().zip(numbers).map(|(fetched, number)| {
             let context = LogContext {
                 span: Span::none(),
                 group: shards[0].inbox.group().clone(),
                 message_id: fetched.message.original_id,
             };
-            (acks.open(fetched.receipt, outcome), Reply::Ack, context)
+            (number, Reply::Ack, context)
         });
         acks.reply(replies.collect());
     }
 
     /// Passes deliveries to the scheduler. Warns about a delivery that is older than the retention period: if it is a
     /// duplicate, its id may already have been purged, and it would be processed again.
-    fn schedule(&mut self, jobs: Vec<Job>, scheduler: &mut Scheduler) {
+    fn schedule(&mut self, jobs: Vec<Job>, planner: &Planner, scheduler: &mut Scheduler) {
         let now = SystemTime::now();
-        for job in jobs {
+        for mut job in jobs {
+            if planner.has_backlog(&job) && matches!(job.task, Task::Handle) && job.batch_limit != BatchLimit::Alone {
+                job.task = Task::JoinBacklog;
+            }
             self.age_check.check(&job.pending.group, job.message(), now);
             scheduler.add(job);
         }
@@ -255,7 +260,8 @@ impl<'p> BrokerSource<'p> {
         } = self.parts;
         let held = self.gate.load();
         let capacity_with = |extra| {
-            let mut capacity = scheduler.remaining_capacity(Source::Broker, extra);
+            let mut capacity = scheduler.capacity(Source::Broker, extra);
+            capacity -= scheduler.held(Source::Broker);
             capacity -= held;
             capacity
         };
@@ -316,13 +322,13 @@ async fn fetch(parts: &Parts, limit: FetchLimit) -> Result<Deliveries> {
     Ok(Vec::new())
 }
 
-/// Turns a fetched message into a job. `open` registers the message's receipt with the acknowledger.
+/// Turns a fetched message into a job.
 fn job<R>(
     parts: &Parts,
     order: &DeliveryOrder,
     fetched: Fetched<R>,
     received_at: Instant,
-    open: impl FnOnce(R) -> DeliveryNumber,
+    number: DeliveryNumber,
 ) -> Job {
     let options = &parts.options;
     let mut message = fetched.message;
@@ -360,14 +366,14 @@ fn job<R>(
     );
     pending.ordering_key = key.unwrap_or_default();
     pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some();
-    let origin = Origin::Broker(open(fetched.receipt));
+    let origin = Origin::Broker(number);
     let mut job = JobState::new(pending, origin, options.batch, received_at);
     job.shard = shard;
     job.aliases = fetched.aliases;
     if fetched.lacks_id && invalid.is_some() {
         job.edit_notes(|notes| notes.id = Some(IdNote::Missing));
     }
-    job.policy = options.policy_for(job.message());
+    job.set_policy(options.policy_for(job.message()));
     job.delivery_step = options.step_for(job.policy.as_deref());
 
     let is_suspect = fetched.is_suspect || fetched.deliveries > MAX_TRUSTED_DELIVERIES;
@@ -381,7 +387,6 @@ fn job<R>(
         _ if job.is_suspect() => job.task = Task::Park(ParkReason::Suspect),
         _ if is_suspect => job.isolate(),
         _ if options.is_leased() => job.task = Task::Park(ParkReason::Unattempted),
-        _ if parts.backlogs.is_ahead_of(&job) => job.task = Task::JoinBacklog,
         _ => {}
     }
     if fetched.is_out_of_order {

@@ -9,16 +9,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::store::internal::lease_of;
-use inbox_core::{ConsumerGroup, ErrorKind, Key, MessageId, Pending, Result, Transactions};
+use inbox_core::{ConsumerGroup, ErrorKind, MessageId, Result};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::engine::candidate::Candidate;
+use crate::engine::leader_lease::LeaderLease;
 use crate::engine::outage::{BrokerHealth, StoreHealth, is_fatal};
 use crate::engine::parts::Shard;
-use crate::engine::store::{AnyInbox, AnyTx, begin_own, with_store_timeout};
+use crate::engine::store::AnyInbox;
 
 /// How often a standby consumer tries to acquire the lease.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -37,42 +36,36 @@ pub(crate) enum Role {
 pub(crate) struct Election {
     inbox: AnyInbox,
     health: Arc<StoreHealth>,
-    key: Key,
-    lease: Duration,
-    candidate: Candidate,
-    /// The fencing token, while this consumer is active.
-    token: Option<i64>,
+    role_id: MessageId,
+    duration: Duration,
 }
 
 impl Election {
     pub(crate) fn new(shard: &Shard, subscription: &str, ack_deadline: Option<Duration>) -> Result<Self> {
-        let inbox = shard.inbox.clone();
-        let id = MessageId::from_parts([inbox.group().as_str(), subscription])?;
         Ok(Self {
-            inbox,
+            inbox: shard.inbox.clone(),
             health: Arc::clone(&shard.health),
-            key: Key::new(ConsumerGroup::internal(), id),
-            lease: ack_deadline.unwrap_or(MAX_LEASE).clamp(MIN_LEASE, MAX_LEASE),
-            candidate: Candidate::new(MAX_LEASE),
-            token: None,
+            role_id: MessageId::from_parts([shard.inbox.group().as_str(), subscription])?,
+            duration: ack_deadline.unwrap_or(MAX_LEASE).clamp(MIN_LEASE, MAX_LEASE),
         })
     }
 
     /// Keeps `role` up to date until `stop` is cancelled or a fatal error occurs, then gives up the lease so that
     /// another consumer can take over.
     pub(crate) async fn run(
-        mut self,
+        self,
         role: watch::Sender<Result<Role>>,
         broker: Arc<BrokerHealth>,
         stop: CancellationToken,
     ) {
-        let inbox = self.inbox.clone();
-        let health = Arc::clone(&self.health);
-        let Some(store) = inbox.store().pending() else { return };
+        let Self { inbox, health, .. } = &self;
+        let Some(mut lease) = LeaderLease::new(inbox, self.role_id, self.duration, MAX_LEASE) else {
+            return;
+        };
         let (mut has_worked, mut outage) = (false, None);
         let mut active_since = Instant::now();
         while !stop.is_cancelled() {
-            if self.token.is_some() && broker.fetch_outage_duration().min(active_since.elapsed()) > self.lease {
+            if lease.is_held() && broker.fetch_outage_duration().min(active_since.elapsed()) > self.duration {
                 tracing::warn!(
                     code = "standby_broker_unreachable",
                     group = %inbox.group(),
@@ -82,24 +75,20 @@ impl Election {
                      are delayed but not lost"
                 );
                 drop(role.send_replace(Ok(Role::StandingBy)));
-                self.resign(store).await;
+                lease.resign().await;
                 stop.run_until_cancelled(sleep(3 * POLL_INTERVAL)).await;
                 continue;
             }
-            let request = Box::pin(with_store_timeout(&inbox, self.acquire_or_renew(store)));
+            let was_held = lease.is_held();
+            let request = Box::pin(lease.acquire_or_renew());
             let result = health.watch(request, &mut outage).await;
             match result {
-                Ok(token) => {
+                Ok(is_held) => {
                     has_worked = true;
-                    if self.token.is_none() {
+                    if !was_held {
                         active_since = Instant::now();
                     }
-                    self.token = token;
-                    let new_role = if token.is_some() {
-                        Role::Active
-                    } else {
-                        Role::StandingBy
-                    };
+                    let new_role = if is_held { Role::Active } else { Role::StandingBy };
                     log_change(
                         inbox.group(),
                         role.send_replace(Ok(new_role)).unwrap_or(new_role),
@@ -113,36 +102,14 @@ impl Election {
                     break;
                 }
             }
-            let delay = if self.token.is_some() {
-                self.lease / 3
+            let delay = if lease.is_held() {
+                lease.renewal_interval()
             } else {
                 POLL_INTERVAL
             };
             stop.run_until_cancelled(sleep(delay)).await;
         }
-        self.resign(store).await;
-    }
-
-    async fn acquire_or_renew(&mut self, store: &dyn Pending<Tx = AnyTx>) -> Result<Option<i64>> {
-        if let Some(token) = self.token {
-            let leases = [lease_of(&self.key, token)];
-            let renewed = store.renew_batch(self.key.group(), &leases, self.lease).await?;
-            return Ok((renewed == [true]).then_some(token));
-        }
-        self.candidate.acquire(store, &self.key, self.lease).await
-    }
-
-    async fn resign(&mut self, store: &dyn Pending<Tx = AnyTx>) {
-        let Some(token) = self.token.take() else { return };
-        let delete = async {
-            let mut tx = begin_own(&self.inbox).await?;
-            let leases = [lease_of(&self.key, token)];
-            store.settle_batch(&mut tx, self.key.group(), &leases).await?;
-            self.inbox.store().commit(tx).await
-        };
-        if let Err(error) = with_store_timeout(&self.inbox, delete).await {
-            tracing::debug!(%error, "cannot end the lease of the active consumer; it will expire");
-        }
+        lease.resign().await;
     }
 }
 

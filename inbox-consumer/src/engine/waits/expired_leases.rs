@@ -62,7 +62,7 @@ pub(crate) async fn watch_loop(parts: Arc<Parts>, shard: usize) {
                     %group, message_id = stuck.message.original_id, ordering_key = stuck.ordering_key,
                     help = "The instance that was processing it may be frozen. Find the session that holds the lock, \
                             and end it with `pg_terminate_backend` or MySQL's `KILL`; the message then runs again. See \
-                            docs/src/runbooks/locked-row.md for a query that lists open transactions.",
+                            docs/src/runbooks/store-unavailable.md for a query that lists open transactions.",
                     "a stalled message cannot be taken over, because a database session still locks its row; it is \
                      delayed, not lost"
                 );

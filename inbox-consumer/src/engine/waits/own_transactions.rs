@@ -20,7 +20,7 @@ pub(crate) fn record_conflict(job: &Job, before: Duration) {
             ?waited,
             help = "Each attempt is rolled back, but the handler's calls to other services can repeat. If this \
                     persists, look for a long transaction and have its owner end it, or for many messages that update \
-                    the same row. See docs/src/runbooks/locked-row.md for a query that lists open transactions.",
+                    the same row. See docs/src/runbooks/store-unavailable.md for a query that lists open transactions.",
             "a message's transaction keeps conflicting with another transaction; retrying, so the message is delayed"
         );
     }
@@ -48,7 +48,7 @@ pub(crate) fn record_delay(job: &mut Job, delay: Duration, options: &Options) {
             code = "message_stays_in_flight",
             help = "The message is not lost. If this persists, find that transaction, which may belong to a frozen \
                     process, and end its session or process. Its calls to other services can then repeat. See \
-                    docs/src/runbooks/locked-row.md for a query that lists open transactions.",
+                    docs/src/runbooks/store-unavailable.md for a query that lists open transactions.",
             "another transaction has been processing this message for too long; retrying, so the message is delayed"
         );
     }

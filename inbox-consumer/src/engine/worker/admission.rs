@@ -22,7 +22,7 @@ pub(super) async fn admit(
     let keys = keys_to_check(jobs);
     let blocked = blocked_keys(&shard.inbox, &keys).await.unwrap_or(keys);
     let (mut waiting, mut waiting_keys) = (Vec::new(), HashSet::new());
-    for mut job in std::mem::take(jobs) {
+    for job in std::mem::take(jobs) {
         let decision = match (&job.task, limiter) {
             _ if job.key().is_some_and(|key| waiting_keys.contains(key)) => Some(Decision::Requeue(Requeue::Unchanged)),
             (Task::JoinBacklog, _) => Some(Decision::Backlog),
@@ -36,7 +36,6 @@ pub(super) async fn admit(
             waiting_keys.extend(job.key().map(str::to_owned));
             waiting.push((job, decision));
         } else {
-            (job.ticket.route_rate, job.ticket.consumer_rate) = (None, None);
             jobs.push(job);
         }
     }
@@ -60,6 +59,8 @@ fn lost_lease_before_step(shard: &Shard, job: &Job) -> bool {
 pub(super) async fn record_start(shard: &Shard, job: &mut Job) -> Result<bool> {
     let mark = job.start_mark.take();
     let is_held = shard.health.retry(|| write_mark(shard, job, mark)).await?;
+    // A step's progress rewrites the notes, and must keep the mark.
+    job.edit_notes(|notes| notes.mark = mark);
     // After an outage, the lease is still ours but looks expired. The step would not start, although it now counts.
     shard.health.retry(|| shard.leases.renew_if_expired()).await?;
     Ok(is_held)

@@ -1,10 +1,11 @@
 //! Carries out the [`Decision`] for each message of a batch.
 
+use std::collections::BTreeSet;
 use std::mem;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use inbox_core::for_consumers::queue::Lane;
+use inbox_core::for_consumers::queue::Owner;
 use inbox_core::{AfterUpdate, Delay, Error, Result, Transactions, Update, for_consumers};
 use tokio::time::Instant;
 
@@ -18,6 +19,7 @@ use crate::engine::job::{BatchLimit, DeliveryNumber, Job, Origin, ParkReason, Pr
 use crate::engine::options::{TimeSource, YEAR};
 use crate::engine::parts::drain::Turn;
 use crate::engine::parts::{Parts, Shard};
+use crate::engine::planner::DueTimes;
 use crate::engine::scheduler::{FinishedBatch, KeyPosition, Reservation};
 use crate::engine::waits::own_transactions;
 
@@ -30,28 +32,11 @@ pub(crate) struct WorkerOutput {
     pub(crate) due_times: DueTimes,
     /// Unstarted messages that the main loop returns to the store, many per request.
     pub(crate) moved: Vec<Update>,
+    /// The lanes in which the batch has left due jobs that the planner may not know of.
+    pub(crate) stored_lanes: BTreeSet<String>,
     /// Finishes the messages of the batch that are still in progress, such as a relay's slow publishes. The main loop
     /// polls this future, so that the worker is free for the next batch.
     pub(crate) follow_up: Option<BoxFuture<'static, Result<DueTimes>>>,
-}
-
-/// Tells the main loop when to poll the store next, based on the messages that a worker has just stored or postponed.
-#[derive(Debug, Default)]
-pub(crate) struct DueTimes {
-    /// The delays after which messages become due.
-    pub(crate) due: Vec<Duration>,
-    /// Suspends polling for this long, leaving due messages to other consumers. Replaces any earlier quiet period.
-    /// Notifications and local enqueues still trigger a dequeue.
-    pub(crate) quiet: Option<Duration>,
-}
-
-impl DueTimes {
-    pub(crate) fn now() -> Self {
-        Self {
-            due: vec![Duration::ZERO],
-            quiet: None,
-        }
-    }
 }
 
 /// Applies the decisions for a batch, and collects the replies for the broker and the results for the scheduler.
@@ -65,6 +50,7 @@ pub(crate) struct ResultCollector<'p> {
     yield_until: Option<Instant>,
     due_times: DueTimes,
     moved: Vec<Update>,
+    stored_lanes: BTreeSet<String>,
 }
 
 impl<'p> ResultCollector<'p> {
@@ -79,6 +65,7 @@ impl<'p> ResultCollector<'p> {
             yield_until: None,
             due_times: DueTimes::default(),
             moved: Vec::new(),
+            stored_lanes: BTreeSet::new(),
         }
     }
 
@@ -103,6 +90,7 @@ impl<'p> ResultCollector<'p> {
             finished,
             due_times: self.due_times,
             moved: self.moved,
+            stored_lanes: self.stored_lanes,
             follow_up: None,
         }
     }
@@ -188,8 +176,7 @@ impl<'p> ResultCollector<'p> {
             Done::Parked(ParkReason::InDoubt) => self.parts.counts.count_dead(&job),
             Done::Parked(ParkReason::Retry(delay) | ParkReason::Postponed(delay)) => self.due_times.due.push(delay),
             Done::Parked(ParkReason::Throttled) => {
-                let lane = self.parts.backlogs.lane_for(&job);
-                self.parts.record_due_job(job.shard, &lane.to_string());
+                self.stored_lanes.insert(self.parts.waiting_lane(&job).to_string());
             }
             Done::Parked(ParkReason::Suspect | ParkReason::Unattempted) => self.due_times.due.push(Duration::ZERO),
         }
@@ -315,9 +302,8 @@ impl<'p> ResultCollector<'p> {
     /// Writes a dequeued job's error and notes to the store, and ends its lease.
     async fn end_lease(&mut self, job: Job, attempts: u32, then: AfterUpdate) -> Result<()> {
         let lane = match then {
-            AfterUpdate::Due(_) => self.parts.backlogs.lane_for(&job),
-            // An operator may retry the dead letter after any deployment, so every consumer must try it afresh.
-            _ => Lane::of(job.pending.priority()),
+            AfterUpdate::Due(_) => self.parts.waiting_lane(&job),
+            _ => job.fresh_lane(),
         };
         let update = Update::new(job.message().lease(), then)
             .attempts(attempts)
@@ -326,7 +312,13 @@ impl<'p> ResultCollector<'p> {
         let write = || for_consumers::update(&self.shard.inbox, &updates);
         match (self.shard.health.retry(write).await?, then) {
             (0, _) => self.report_ended_lease(&job).await,
-            (_, AfterUpdate::Due(delay)) => self.due_times.due.push(delay),
+            (_, AfterUpdate::Due(delay)) => {
+                self.due_times.due.push(delay);
+                // Lower priorities would run until the planner has discovered the lane.
+                if delay.is_zero() && lane.owner == Owner::Tenants {
+                    self.stored_lanes.insert(lane.to_string());
+                }
+            }
             _ => self.parts.counts.dead(&job),
         }
         self.finish_job(job, Reply::None);
@@ -349,7 +341,7 @@ impl<'p> ResultCollector<'p> {
         if let Some(Delay::HoldBack(_)) = reason.delay() {
             // The handler asked to suspend its whole rate limit, for example after an HTTP 429. The message then waits
             // for the limit like all others, so that it resumes with them if an operator ends the hold early.
-            if let Some(limiter) = &self.parts.backlogs.rates {
+            if let Some(limiter) = &self.parts.rates {
                 if limiter.hold(job.policy.as_deref(), delay, &job.pending.error).await {
                     let has_store = self.parts.supports_pending();
                     let delay = if has_store {

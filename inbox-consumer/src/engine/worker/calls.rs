@@ -7,13 +7,14 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
-use inbox_core::for_consumers::{self, Cancels, meter};
+use inbox_core::for_consumers::{self, Cancels, StepControl, meter};
 use inbox_core::{BoxError, FailedAt, Message, MessageId, Resolution, Transactions};
 use tokio::time::Instant;
 use tracing::Span;
 
 use super::blocking;
 use super::idle::IdleTime;
+use super::step_monitor::StepMonitor;
 use super::transaction::{Abort, claimed};
 use crate::engine::job::{Job, Origin, Progress, Stepped, log};
 use crate::engine::parts::{Parts, Shard};
@@ -74,15 +75,23 @@ async fn run_step(step: &impl Step, StepCall { parts, job }: StepCall<'_>) {
     }
     let measured = (meter::time(shard.inbox.group(), "prepare"), parts.status.track_call());
     let timeout = job.timeout(parts.options.handler_timeout);
-    tokio::select! {
+    let control = StepControl::attach(&mut job.pending.message);
+    let mut monitor = StepMonitor::new(parts, job, control);
+    // The monitor goes first, so that a step which uses up the task's budget cannot stall a write that holds a lock.
+    let result = tokio::select! {
         biased;
-        result = guarded(timeout, TIMEOUT_HINT, job.span.clone(), step.run(job.message())) => match result {
-            Ok(prepared) => job.prepared = Some(prepared),
-            Err(error) => job.progress = Progress::Failed(classify(&shard.inbox, error)),
-        },
-        () = shard.leases.lost(lease), if is_leased => job.progress = Progress::LeaseLost,
-    }
+        never = monitor.run() => match never {},
+        result = guarded(timeout, TIMEOUT_HINT, job.span.clone(), step.run(job.message())) => Some(result),
+        () = shard.leases.lost(lease), if is_leased => None,
+    };
     drop(measured);
+    monitor.finish().await;
+    StepControl::detach(&mut job.pending.message);
+    match result {
+        Some(Ok(prepared)) => job.prepared = Some(prepared),
+        Some(Err(error)) => job.progress = Progress::Failed(classify(&shard.inbox, error)),
+        None => job.progress = Progress::LeaseLost,
+    }
     // If the message is still pending, we warn about the lost lease later.
     if matches!(job.progress, Progress::LeaseLost) && matches!(Box::pin(is_processed(shard, job)).await, Ok(true)) {
         log::info!(
@@ -118,7 +127,7 @@ pub(super) async fn run_handlers(
         let _time = meter::time(inbox.group(), "handle");
         let _running = parts.status.track_call();
         let handler = application.handle(tx, &call.messages, call.stepped);
-        let handler = for_consumers::handling(inbox.group(), call.ids, call.resolution, cancels.watch(handler));
+        let handler = for_consumers::handling(inbox.group(), call.ids, call.resolution, &cancels, handler);
         let handler = guarded(call.timeout, TIMEOUT_HINT, call.span, handler);
         let mut exceeded_timeout = None;
         let result = blocking::watch(pin!(handler), call.timeout, &mut exceeded_timeout).await;

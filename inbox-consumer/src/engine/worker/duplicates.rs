@@ -6,12 +6,11 @@
 
 use std::time::Duration;
 
-use inbox_core::store::internal::cut_text;
+use inbox_core::store::internal::{LogThrottle, cut_text};
 use inbox_core::{Claim, Delivery, Result, for_consumers};
 
 use crate::engine::job::decision::Decision;
 use crate::engine::job::late_id::{LateId, is_accepted_duplicate, lacks_id, may_have_had_blank_id};
-use crate::engine::job::log::WarningBudget;
 use crate::engine::job::{BatchLimit, Job, Progress, Task, log};
 use crate::engine::options::Comparison;
 use crate::engine::parts::{Parts, Shard};
@@ -44,7 +43,7 @@ impl LateIdStatus {
 /// Saves the result in `job.late_id`.
 ///
 /// Warns if no id can be derived, because duplicates of the message then go undetected.
-pub(crate) fn find_late_id(parts: &Parts, job: &mut Job, warnings: &mut WarningBudget) {
+pub(crate) fn find_late_id(parts: &Parts, job: &mut Job, warnings: &LogThrottle) {
     if !lacks_id(&job.pending) {
         if may_have_had_blank_id(&job.pending) {
             warn_unchecked_duplicates(job, warnings);
@@ -60,7 +59,7 @@ pub(crate) fn find_late_id(parts: &Parts, job: &mut Job, warnings: &mut WarningB
     // The id that we just derived may really belong to a different message. Once we record the id, that message will
     // look like a duplicate. A consumer that compares payloads reports the mismatch when that message arrives.
     // Otherwise the message is silently skipped, so warn now.
-    if *comparison == Comparison::Off && warnings.try_acquire() {
+    if *comparison == Comparison::Off && warnings.allows(log::WARNING_INTERVAL) {
         log::warn!(
             job,
             code = "retry_without_id_assigned",
@@ -75,8 +74,8 @@ pub(crate) fn find_late_id(parts: &Parts, job: &mut Job, warnings: &mut WarningB
     job.late_id = Some(Box::new(LateId::new(current, comparison)));
 }
 
-fn warn_unchecked_duplicates(job: &Job, warnings: &mut WarningBudget) {
-    if !warnings.try_acquire() {
+fn warn_unchecked_duplicates(job: &Job, warnings: &LogThrottle) {
+    if !warnings.allows(log::WARNING_INTERVAL) {
         return;
     }
     log::warn!(

@@ -57,7 +57,7 @@ pub(super) async fn inspect(shard: &Shard, jobs: &mut [Job], error: Error) -> Re
                 %group, message_id, error = error.details(),
                 help = "Have the developers remove the commit from the handler. Run `inbox pending list --group \
                         GROUP`: if the message is a dead letter, check which writes were committed before you retry \
-                        it, or they repeat. See docs/src/runbooks/partial-effects.md.",
+                        it, or they repeat. See docs/src/runbooks/dead-letters.md.",
                 "a handler committed the inbox's transaction itself; if it failed afterward, its effects may be only \
                  partly stored"
             );

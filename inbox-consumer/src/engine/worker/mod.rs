@@ -13,12 +13,13 @@ mod idle;
 mod phases;
 mod rescue;
 mod stale;
+mod step_monitor;
 mod tombstones;
 mod transaction;
 
 use inbox_core::Result;
 
-pub(crate) use self::apply::{DueTimes, ResultCollector, WorkerOutput};
+pub(crate) use self::apply::{ResultCollector, WorkerOutput};
 use self::calls::{Application, run_handlers};
 use self::phases::Worker;
 use crate::engine::parts::Parts;

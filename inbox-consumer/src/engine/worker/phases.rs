@@ -15,7 +15,7 @@ use super::calls::StepCall;
 use super::transaction::{self, Abort};
 use super::{admission, diagnosis, duplicates, stale, tombstones};
 use crate::engine::job::decision::{Context, Decision, Suspicion, TxOutcome, decide};
-use crate::engine::job::{Job, Origin, Progress, Stepped, Task, WaitingFor};
+use crate::engine::job::{Job, Progress, Stepped, Task, WaitingFor};
 use crate::engine::options::StepMode;
 use crate::engine::options::tombstones::is_tombstone;
 use crate::engine::outage::EffectSnapshot;
@@ -58,7 +58,7 @@ impl<'p> Worker<'p> {
             if parts.options.step != StepMode::None && jobs.iter().any(|job| job.late_id.is_some()) {
                 Box::pin(duplicates::fail_before_steps(shard, &mut jobs)).await;
             }
-            let rates = parts.backlogs.rates.as_deref();
+            let rates = parts.rates.as_deref();
             let mut waiting = if rates.is_some() || !parts.options.policies.limited_routes.is_empty() {
                 Box::pin(admission::admit(rates, shard, &mut jobs)).await
             } else {
@@ -94,12 +94,12 @@ impl<'p> Worker<'p> {
     fn reset_progress(&mut self) {
         for job in &mut self.jobs {
             job.exceeded_timeout = None;
-            job.progress = match (&job.task, job.origin) {
-                (_, Origin::Broker(delivery)) if !self.parts.acks.is_current(delivery) => Progress::Revoked,
-                (Task::Fail(error), _) => Progress::Failed(error.clone()),
+            job.progress = match &job.task {
+                Task::Fail(error) => Progress::Failed(error.clone()),
                 _ => Progress::Untouched,
             };
         }
+        self.parts.acks.mark_revoked(&mut self.jobs);
     }
 
     async fn preview(&mut self) -> Result<(), Abort> {
@@ -266,7 +266,7 @@ impl<'p> Worker<'p> {
         let mut applied = Ok(());
         for job in jobs {
             let decision = decide(&job, &context);
-            if let Some(limiter) = parts.backlogs.rates.as_ref().filter(|_| has_not_run(&job)) {
+            if let Some(limiter) = parts.rates.as_ref().filter(|_| has_not_run(&job)) {
                 limiter.refund(job.policy.as_deref()).await;
             }
             // Keep going after an error. A handler's own `COMMIT` may have recorded later messages without running

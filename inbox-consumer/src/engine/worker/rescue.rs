@@ -7,7 +7,6 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use inbox_core::for_consumers::queue::Lane;
 use inbox_core::{
     Claim, Delivery, Error, ErrorKind, Pending, PendingChange, PendingMessage, PendingState, Result, Revision,
     for_consumers,
@@ -74,7 +73,7 @@ async fn park(shard: &Shard, store: &dyn Pending<Tx = AnyTx>, job: &mut Job, cau
     // write. A `Waiting` message could be processed by another consumer in between, and our second write would make it
     // run again.
     job.pending.state = PendingState::Dead;
-    job.pending.lane = Lane::of(job.pending.priority()).to_string();
+    job.pending.lane = job.fresh_lane().to_string();
     job.set_error(cause);
     // Whether an operator may already be able to see the message, and therefore to retry it.
     let may_be_visible = AtomicBool::new(cause.has_traces());

@@ -275,7 +275,7 @@ fn row(parts: &Parts, job: &mut Job, reason: ParkReason) -> (PendingMessage, Dur
         reason,
         ParkReason::Retry(_) | ParkReason::Postponed(_) | ParkReason::Throttled
     ) {
-        row.lane = parts.backlogs.lane_for(job).to_string();
+        row.lane = parts.waiting_lane(job).to_string();
     }
     (row, delay)
 }

@@ -121,7 +121,7 @@ impl Home {
             if !reads_all && !is_available(shard_index) {
                 return Ok(None);
             }
-            match GroupState::of(&self.shards[shard_index]).home().await {
+            match GroupState::of(&self.shards[shard_index]).read::<HomeRow>().await {
                 Err(error) if error.is_retryable() => Ok(None),
                 read => read.map(Some),
             }
@@ -133,7 +133,7 @@ impl Home {
     async fn write(&self, reads: &[Rows<HomeRow>], rows: &[(usize, HomeRow)]) -> Result<bool> {
         let mut swaps = Vec::new();
         for (shard_index, row) in rows {
-            swaps.push(GroupState::of(&self.shards[*shard_index]).set_home(&reads[*shard_index], row));
+            swaps.push(GroupState::of(&self.shards[*shard_index]).write(&reads[*shard_index], Some(row)));
         }
         Ok(!try_join_all(swaps).await?.contains(&false))
     }

@@ -9,7 +9,7 @@ use futures_util::TryFutureExt;
 use inbox_core::{BoxError, Message, boxed};
 
 use super::functions::{Call, RouteFn, StepFn};
-use super::payload::{Payload, decode};
+use super::payload::Decoder;
 use crate::engine::job::Stepped;
 
 pub(super) trait Endpoint<Tx>: Send + Sync {
@@ -17,66 +17,85 @@ pub(super) trait Endpoint<Tx>: Send + Sync {
         None
     }
 
+    /// Fails if the payload cannot be decoded.
+    fn check_payload(&self, message: &Message) -> Result<(), BoxError>;
+
     fn handle<'a>(&'a self, tx: &'a mut Tx, message: &'a Message, stepped: &Stepped) -> Result<Call<'a>, BoxError>;
 }
 
 /// A handler that takes the payload.
-pub(super) struct Direct<H, State, Types> {
+pub(super) struct Direct<H, State, P, Types> {
     handler: H,
     state: Arc<State>,
+    decoder: Decoder<P>,
     types: PhantomData<fn() -> Types>,
 }
 
-impl<H, State, Types> Direct<H, State, Types> {
-    pub(super) const fn new(handler: H, state: Arc<State>) -> Self {
+impl<H, State, P, Types> Direct<H, State, P, Types> {
+    pub(super) const fn new(handler: H, state: Arc<State>, decoder: Decoder<P>) -> Self {
         Self {
             handler,
             state,
+            decoder,
             types: PhantomData,
         }
     }
 }
 
-impl<Tx, H, State: Send + Sync, P: Payload, Shape> Endpoint<Tx> for Direct<H, State, (P, Shape)>
+impl<Tx, H, State: Send + Sync, P, Shape> Endpoint<Tx> for Direct<H, State, P, Shape>
 where
     H: for<'a> RouteFn<'a, Tx, P, State, Shape>,
 {
+    fn check_payload(&self, message: &Message) -> Result<(), BoxError> {
+        self.decoder.decode(message).map(drop)
+    }
+
     fn handle<'a>(&'a self, tx: &'a mut Tx, message: &'a Message, _: &Stepped) -> Result<Call<'a>, BoxError> {
-        Ok(self.handler.start(tx, decode(message)?, &self.state, message))
+        Ok(self
+            .handler
+            .start(tx, self.decoder.decode(message)?, &self.state, message))
     }
 }
 
 /// A route with two functions. `step` takes the payload and runs before the transaction. `handler` takes the step's
 /// result and runs inside the transaction.
-pub(super) struct WithStep<F, H, State, Types> {
+pub(super) struct WithStep<F, H, State, P, Types> {
     step: F,
     handler: H,
     state: Arc<State>,
+    decoder: Decoder<P>,
     types: PhantomData<fn() -> Types>,
 }
 
-impl<F, H, State, Types> WithStep<F, H, State, Types> {
-    pub(super) const fn new(step: F, handler: H, state: Arc<State>) -> Self {
+impl<F, H, State, P, Types> WithStep<F, H, State, P, Types> {
+    pub(super) const fn new(step: F, handler: H, state: Arc<State>, decoder: Decoder<P>) -> Self {
         Self {
             step,
             handler,
             state,
+            decoder,
             types: PhantomData,
         }
     }
 }
 
-impl<Tx, F, H, State, P, T, StepShape, Shape> Endpoint<Tx> for WithStep<F, H, State, (P, T, StepShape, Shape)>
+impl<Tx, F, H, State, P, T, StepShape, Shape> Endpoint<Tx> for WithStep<F, H, State, P, (T, StepShape, Shape)>
 where
     F: for<'a> StepFn<'a, P, State, T, StepShape>,
     H: for<'a> RouteFn<'a, Tx, T, State, Shape>,
     State: Send + Sync,
-    P: Payload,
     T: Clone + Send + Sync + 'static,
 {
     fn step<'a>(&'a self, message: &'a Message) -> Option<Call<'a, Stepped>> {
-        let call = decode(message).map(|payload| self.step.start(payload, &self.state, message));
+        let call = self
+            .decoder
+            .decode(message)
+            .map(|payload| self.step.start(payload, &self.state, message));
         Some(Box::pin(async move { Ok(Stepped(Some(Box::new(call?.await?)))) }))
+    }
+
+    fn check_payload(&self, message: &Message) -> Result<(), BoxError> {
+        self.decoder.decode(message).map(drop)
     }
 
     fn handle<'a>(&'a self, tx: &'a mut Tx, message: &'a Message, stepped: &Stepped) -> Result<Call<'a>, BoxError> {

@@ -7,7 +7,7 @@ use inbox_core::{BoxError, Error, Message};
 
 use super::endpoint::Endpoint;
 use super::functions::{Call, RouteFn};
-use super::payload::{Payload, decode};
+use super::payload::Decoder;
 use crate::engine::job::Stepped;
 
 /// A message's final failure, which a [failure handler](super::Routes::or_else) takes in place of the payload.
@@ -27,18 +27,11 @@ pub struct Failed<P> {
 pub(super) struct Handlers<Tx> {
     pub(super) main: Box<dyn Endpoint<Tx>>,
     pub(super) on_failure: Option<Box<dyn Endpoint<Tx>>>,
-    /// Fails if `main` cannot decode the payload.
-    check_payload: fn(&Message) -> Result<(), BoxError>,
 }
 
 impl<Tx> Handlers<Tx> {
-    /// `P` is the payload type that `main` decodes.
-    pub(super) fn new<P: Payload>(main: Box<dyn Endpoint<Tx>>) -> Self {
-        Self {
-            main,
-            on_failure: None,
-            check_payload: |message| decode::<P>(message).map(drop),
-        }
+    pub(super) fn new(main: Box<dyn Endpoint<Tx>>) -> Self {
+        Self { main, on_failure: None }
     }
 
     /// Returns the endpoint to run in the transaction.
@@ -47,7 +40,7 @@ impl<Tx> Handlers<Tx> {
             Some(on_failure) if stepped.final_failure().is_some() => {
                 // The failure handler may take a more lenient type, such as `()`. Without this check, it would consume
                 // every message after a producer changed the format.
-                (self.check_payload)(message)?;
+                self.main.check_payload(message)?;
                 Ok(&**on_failure)
             }
             _ => Ok(&*self.main),
@@ -56,30 +49,36 @@ impl<Tx> Handlers<Tx> {
 }
 
 /// A failure handler, which takes [`Failed`].
-pub(super) struct OnFailure<H, State, Types> {
+pub(super) struct OnFailure<H, State, P, Types> {
     handler: H,
     state: Arc<State>,
+    decoder: Decoder<P>,
     types: PhantomData<fn() -> Types>,
 }
 
-impl<H, State, Types> OnFailure<H, State, Types> {
-    pub(super) const fn new(handler: H, state: Arc<State>) -> Self {
+impl<H, State, P, Types> OnFailure<H, State, P, Types> {
+    pub(super) const fn new(handler: H, state: Arc<State>, decoder: Decoder<P>) -> Self {
         Self {
             handler,
             state,
+            decoder,
             types: PhantomData,
         }
     }
 }
 
-impl<Tx, H, State: Send + Sync, P: Payload, Shape> Endpoint<Tx> for OnFailure<H, State, (P, Shape)>
+impl<Tx, H, State: Send + Sync, P, Shape> Endpoint<Tx> for OnFailure<H, State, P, Shape>
 where
     H: for<'a> RouteFn<'a, Tx, Failed<P>, State, Shape>,
 {
+    fn check_payload(&self, message: &Message) -> Result<(), BoxError> {
+        self.decoder.decode(message).map(drop)
+    }
+
     fn handle<'a>(&'a self, tx: &'a mut Tx, message: &'a Message, stepped: &Stepped) -> Result<Call<'a>, BoxError> {
         let failure = stepped.final_failure().ok_or("the message has not failed")?;
         let failed = Failed {
-            payload: decode(message)?,
+            payload: self.decoder.decode(message)?,
             error: failure.error.clone(),
             was_interrupted: failure.was_interrupted,
         };

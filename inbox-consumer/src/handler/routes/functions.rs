@@ -17,7 +17,8 @@ pub(super) type Call<'a, T = ()> = BoxFuture<'a, Result<T, BoxError>>;
 /// `&Message` as its fourth. `E` is any error that converts into [`BoxError`].
 #[diagnostic::on_unimplemented(
     message = "this function is not a handler for these routes, or holds a value that is not `Send` across an `.await`",
-    label = "expected `async fn(tx: &mut Tx, payload: P, state: &{State}) -> Result<(), BoxError>`",
+    label = "expected `async fn(tx: &mut Tx, payload: {P}, state: &{State}) -> Result<(), BoxError>`",
+    note = "with `Route::of::<T>()`, take that `T` as the payload, without `Json`",
     note = "write `async` before `fn`, or before a closure",
     note = "take the transaction first, as `&mut`, and with the same type as the other routes",
     note = "if the function needs no transaction, add it with `on_step`; it then runs at least once",
@@ -35,7 +36,8 @@ pub trait RouteFn<'a, Tx, P, State, Shape>: Send + Sync + 'static {
 /// its second argument and `&Message` as its third.
 #[diagnostic::on_unimplemented(
     message = "this function is not a step for these routes, or holds a value that is not `Send` across an `.await`",
-    label = "expected `async fn(payload: Json<T>, state: &{State}) -> Result<Prepared, BoxError>`",
+    label = "expected `async fn(payload: {P}, state: &{State}) -> Result<Prepared, BoxError>`",
+    note = "with `Route::of::<T>()`, take that `T` as the payload, without `Json`",
     note = "a step is `async`, and has no transaction; `&{State}` and `&Message` can follow the payload, in this order",
     note = "for `on_step`, return `Result<(), BoxError>`",
     note = "drop an `Rc` or a `MutexGuard` before the `.await`; to see the value, call `on_step::<_, [(); N]>`, where N counts the arguments after the payload"

@@ -11,6 +11,7 @@ mod policies;
 mod route;
 mod untyped;
 
+use std::any::type_name;
 use std::borrow::Cow;
 use std::fmt;
 use std::future::ready;
@@ -26,11 +27,12 @@ pub use self::failure::Failed;
 use self::failure::{Handlers, OnFailure};
 pub use self::functions::{RouteFn, StepFn};
 use self::keys::Keys;
+use self::payload::Decode;
 #[cfg(feature = "json")]
 pub use self::payload::Json;
 pub use self::payload::Payload;
-pub use self::route::Route;
 use self::route::{KeyFn, key_fn};
+pub use self::route::{Route, RouteFor};
 use self::untyped::require_type;
 use crate::engine::job::Stepped;
 use crate::engine::options::Selector;
@@ -129,15 +131,15 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         }
     }
 
-    /// Adds the handler for a [`Route`], such as the subject `"orders.created"`.
-    pub fn on<P: Payload, Shape: 'static>(
+    /// Adds the handler for a [`Route`], such as the subject `"orders.created"` or [`Route::of`] a type.
+    pub fn on<P: 'static, Shape: 'static>(
         mut self,
-        route: impl Into<Route>,
+        route: impl RouteFor<P>,
         handler: impl for<'a> RouteFn<'a, Tx, P, State, Shape>,
     ) -> Self {
-        let endpoint = Direct::new(handler, Arc::clone(&self.state));
-        self.table
-            .push((route.into(), Some(Handlers::new::<P>(Box::new(endpoint)))));
+        let (route, decoder) = route.into_parts();
+        let endpoint = Direct::new(handler, Arc::clone(&self.state), decoder);
+        self.table.push((route, Some(Handlers::new(Box::new(endpoint)))));
         self
     }
 
@@ -162,16 +164,16 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
     ///
     /// let routes = Routes::new(()).on_prepared("orders.created", price, bill);
     /// ```
-    pub fn on_prepared<P: Payload, T: Clone + Send + Sync + 'static, StepShape: 'static, Shape: 'static>(
+    pub fn on_prepared<P: 'static, T: Clone + Send + Sync + 'static, StepShape: 'static, Shape: 'static>(
         mut self,
-        route: impl Into<Route>,
+        route: impl RouteFor<P>,
         step: impl for<'a> StepFn<'a, P, State, T, StepShape>,
         handler: impl for<'a> RouteFn<'a, Tx, T, State, Shape>,
     ) -> Self {
-        let endpoint = WithStep::new(step, handler, Arc::clone(&self.state));
-        let mut route = route.into();
+        let (mut route, decoder) = route.into_parts();
+        let endpoint = WithStep::new(step, handler, Arc::clone(&self.state), decoder);
         route.has_step = true;
-        self.table.push((route, Some(Handlers::new::<P>(Box::new(endpoint)))));
+        self.table.push((route, Some(Handlers::new(Box::new(endpoint)))));
         self.has_steps = true;
         self
     }
@@ -193,14 +195,16 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
     ///
     /// let routes: Routes<MemoryTx<()>> = Routes::new(()).on_step("mails.send", send_mail);
     /// ```
-    pub fn on_step<P: Payload, Shape: 'static>(
+    pub fn on_step<P: 'static, Shape: 'static>(
         self,
-        route: impl Into<Route>,
+        route: impl RouteFor<P>,
         step: impl for<'a> StepFn<'a, P, State, (), Shape>,
     ) -> Self {
-        let mut route = route.into();
-        route.is_step_only = true;
-        self.on_prepared(route, step, |_: &mut Tx, (): ()| ready(Ok::<(), BoxError>(())))
+        let mut routes = self.on_prepared(route, step, |_: &mut Tx, (): ()| ready(Ok::<(), BoxError>(())));
+        if let Some((route, _)) = routes.table.last_mut() {
+            route.is_step_only = true;
+        }
+        routes
     }
 
     /// Adds a recurring message and its handler. The handler can take the run's scheduled time as its payload.
@@ -270,15 +274,21 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
     /// is stored in the wrong shard.
     ///
     /// The consumer fails to start with [`ErrorKind::InvalidInput`] if no route precedes this call, or if that route is
-    /// [ignored](Self::ignore) or already has a failure handler.
-    pub fn or_else<P: Payload, Shape: 'static>(
+    /// [ignored](Self::ignore) or already has a failure handler. It also fails if the failure handler takes a
+    /// [typed message](inbox_core::TypedMessage) with another subject than the route's.
+    pub fn or_else<P: Decode<Kind>, Shape: 'static, Kind>(
         mut self,
         handler: impl for<'a> RouteFn<'a, Tx, Failed<P>, State, Shape>,
     ) -> Self {
+        let decoder = P::DECODER;
         let problem = match self.table.last_mut() {
+            Some((route, Some(_))) if decoder.subject.is_some() && decoder.subject != route.subject_pattern() => {
+                let taken = type_name::<P>();
+                format!("the failure handler of the route {route} takes `{taken}`; take the route's own type")
+            }
             Some((route, Some(handlers))) if !route.has_failure_handler => {
                 route.has_failure_handler = true;
-                handlers.on_failure = Some(Box::new(OnFailure::new(handler, Arc::clone(&self.state))));
+                handlers.on_failure = Some(Box::new(OnFailure::new(handler, Arc::clone(&self.state), decoder)));
                 return self;
             }
             Some((route, Some(_))) => format!("the route {route} has two failure handlers; call `or_else` only once"),

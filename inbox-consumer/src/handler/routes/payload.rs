@@ -3,11 +3,13 @@
 use std::time::SystemTime;
 
 use inbox_core::reading::{other_format, unmarked};
-use inbox_core::{BoxError, Error, Message};
+use inbox_core::{BoxError, Error, Message, TypedMessage};
 
 use crate::engine::options::tombstones::is_tombstone;
 
 /// A type that a [route's](crate::Routes) handler can take as its decoded payload.
+///
+/// A [`TypedMessage`] needs no such impl; see [`Route::of`](crate::Route::of).
 ///
 /// The `json` feature provides `Json<T>`. Adding another format takes a few lines:
 ///
@@ -27,6 +29,7 @@ use crate::engine::options::tombstones::is_tombstone;
 #[diagnostic::on_unimplemented(
     message = "a route cannot decode its payload into `{Self}`",
     label = "the handler's second argument must be an owned `Payload`",
+    note = "for a `TypedMessage`, replace the subject with `Route::of::<{Self}>()`",
     note = "for JSON, write `Json(value): Json<YourType>`, derive `serde::Deserialize`, and enable the feature `json`",
     note = "if you have written that, import `inbox::Json`, not `axum::Json` or the `Json` of another crate",
     note = "for a schedule, take the time of its run as `SystemTime`",
@@ -41,8 +44,54 @@ pub trait Payload: Sized + Send + 'static {
     fn decode(message: &Message) -> Result<Self, BoxError>;
 }
 
-pub(super) fn decode<P: Payload>(message: &Message) -> Result<P, BoxError> {
-    P::decode(message).map_err(|error| Error::poison(error).into())
+/// Marks a [route](super::Route) whose handler can take any [`Payload`].
+#[derive(Debug, Clone, Copy)]
+pub struct Untyped;
+
+/// Marks the impl of [`Decode`] for a [`TypedMessage`].
+#[derive(Debug, Clone, Copy)]
+pub struct Typed;
+
+/// A [`Payload`] or a [`TypedMessage`]. `Kind` keeps the two blanket impls from overlapping.
+///
+/// A typed message is not a `Payload` itself, because its handler would then compile with any subject.
+#[diagnostic::on_unimplemented(
+    message = "a route cannot decode its payload into `{Self}`",
+    note = "take the route's `TypedMessage`, or a `Payload` such as `Json<YourType>`, `String` or `()`"
+)]
+pub trait Decode<Kind>: Sized + 'static {
+    const DECODER: Decoder<Self>;
+}
+
+#[diagnostic::do_not_recommend]
+impl<P: Payload> Decode<Untyped> for P {
+    const DECODER: Decoder<Self> = Decoder {
+        decode: P::decode,
+        subject: None,
+    };
+}
+
+#[diagnostic::do_not_recommend]
+impl<T: TypedMessage> Decode<Typed> for T {
+    const DECODER: Decoder<Self> = Decoder {
+        decode: T::decode_payload,
+        subject: Some(T::SUBJECT),
+    };
+}
+
+/// Decodes messages into `P`.
+#[derive(Debug)]
+pub struct Decoder<P> {
+    decode: fn(&Message) -> Result<P, BoxError>,
+    /// The subject of `P`, if it is a [`TypedMessage`].
+    pub(super) subject: Option<&'static str>,
+}
+
+impl<P> Decoder<P> {
+    /// Any error is poison, because a retry would decode the same bytes.
+    pub(super) fn decode(&self, message: &Message) -> Result<P, BoxError> {
+        (self.decode)(message).map_err(|error| Error::poison(error).into())
+    }
 }
 
 /// Ignores the payload.
@@ -113,46 +162,6 @@ impl<T: serde::de::DeserializeOwned + Send + 'static> Payload for Json<T> {
             let problem = "the message is a tombstone, which has no payload; to accept it, take `Option<Json<T>>`";
             return Err(problem.into());
         }
-        let json = unmarked(&message.payload);
-        // Tracking the field path slows down parsing, so we only parse with `serde_path_to_error` after a failure.
-        serde_json::from_slice(&json).map(Self).map_err(|error| {
-            let traced_result =
-                serde_path_to_error::deserialize::<_, T>(&mut serde_json::Deserializer::from_slice(&json));
-            let field = traced_result.err().and_then(|traced| field_at(traced.path()));
-            explain(message, &json, &error, field.as_deref()).into()
-        })
-    }
-}
-
-/// Builds the error text for a JSON payload that failed to deserialize. `field` is the path at which the parser
-/// stopped.
-#[cfg(feature = "json")]
-fn explain(message: &Message, json: &[u8], error: &serde_json::Error, field: Option<&str>) -> String {
-    use inbox_core::reading::{CloudEvent, json_problem, outline_of_json};
-
-    let problem = json_problem(json, error, field);
-    if CloudEvent::is_structured(message) {
-        return format!(
-            "{problem}; the payload is the envelope of a CloudEvent, and only `Route::cloud_event` with its type gets the data"
-        );
-    }
-    // If the payload's top level has the wrong shape, also describe that level: its field names, or the array's length.
-    // An array needs its own check. Serde tries to read a struct from an array, so it blames an element instead of the
-    // top level.
-    let may_be_envelope = field.is_none() || json.trim_ascii_start().starts_with(b"[");
-    match outline_of_json(json) {
-        Some(outline) if may_be_envelope => format!("{problem}; {outline}"),
-        _ => problem,
-    }
-}
-
-/// Returns the path of the field that failed to deserialize, or `None` if the error is at the top level.
-#[cfg(feature = "json")]
-fn field_at(path: &serde_path_to_error::Path) -> Option<String> {
-    let text = path.to_string();
-    match path.iter().next_back()? {
-        // The parser failed where it expected a field name, so report the enclosing object.
-        serde_path_to_error::Segment::Unknown => text.strip_suffix(".?").map(Into::into),
-        _ => Some(text),
+        inbox_core::reading::decode_json(message).map(Self)
     }
 }

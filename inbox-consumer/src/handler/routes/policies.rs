@@ -7,7 +7,7 @@ use inbox_core::for_consumers::queue::Owner;
 
 use super::candidate::Candidate;
 use super::route::Route;
-use crate::engine::options::policy::{ConcurrencyLimit, LimitedRoute, Overrides, Policy};
+use crate::engine::options::policy::{LimitedRoute, Overrides, Policy};
 use crate::engine::options::rate::Rate;
 use crate::engine::options::{Policies, Selector};
 use crate::stored_texts::shared_scope;
@@ -40,10 +40,9 @@ fn add(policies: &mut Policies, route: &Route) -> Result<Option<Arc<Policy>>, St
         has_step: route.has_step,
         has_failure_handler: route.has_failure_handler,
     };
-    let concurrency = route.concurrency.map(|max| Arc::new(ConcurrencyLimit::new(max)));
-    if let Some(limit) = &concurrency {
+    if let Some(limit) = route.concurrency {
         policy.concurrency_limit = Some(policies.concurrency_limits.len());
-        policies.concurrency_limits.push(Arc::clone(limit));
+        policies.concurrency_limits.push(limit);
     }
     if let Some(rate) = route.rate {
         let scope = match &route.limit_name {
@@ -52,11 +51,11 @@ fn add(policies: &mut Policies, route: &Route) -> Result<Option<Arc<Policy>>, St
         };
         policy.rate_limit = Some(add_limit(&mut policies.rate_limits, scope, rate)?);
     }
-    if concurrency.is_some() || policy.rate_limit.is_some() {
+    if policy.concurrency_limit.is_some() || policy.rate_limit.is_some() {
         policy.limited_route = Some(policies.limited_routes.len());
         policies.limited_routes.push(LimitedRoute {
             owner: Owner::route(route.name().as_str()),
-            concurrency,
+            concurrency_limit: policy.concurrency_limit,
             rate_limit: policy.rate_limit,
         });
     }

@@ -3,6 +3,7 @@
 use std::any::TypeId;
 use std::borrow::Cow;
 use std::fmt;
+use std::marker::PhantomData;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -11,10 +12,11 @@ use std::time::Duration;
 
 use inbox_core::input::matches_pattern;
 use inbox_core::reading::CloudEvent;
-use inbox_core::{Message, Result};
+use inbox_core::{BoxError, Message, Result, TypedMessage};
 
 use super::Payload;
 use super::candidate::Candidate;
+use super::payload::{Decode, Decoder, Typed, Untyped};
 use crate::broker::publisher::looks_enqueued;
 use crate::engine::options::policy::Overrides;
 use crate::engine::options::rate::Rate;
@@ -28,7 +30,14 @@ use crate::stored_texts::RouteName;
 pub(super) type KeyFn = Selector<Option<String>>;
 
 pub(super) fn key_fn<P: Payload, K: ToString>(key: impl Fn(P) -> K + Send + Sync + 'static) -> KeyFn {
-    let read = move |message: &Message| Some(key(P::decode(message).ok()?).to_string());
+    key_fn_with(P::decode, key)
+}
+
+fn key_fn_with<P: 'static, K: ToString>(
+    decode: fn(&Message) -> Result<P, BoxError>,
+    key: impl Fn(P) -> K + Send + Sync + 'static,
+) -> KeyFn {
+    let read = move |message: &Message| Some(key(decode(message).ok()?).to_string());
     without_placeholders(Selector(Arc::new(read)), TypeId::of::<P>())
 }
 
@@ -50,7 +59,7 @@ fn without_placeholders(read: KeyFn, payload: TypeId) -> KeyFn {
 }
 
 /// Specifies which messages a handler receives, in which order, and under which policy. A plain string converts to
-/// [`Route::subject`].
+/// [`Route::subject`]. `T` is the message's type if the route comes from [`Route::of`].
 ///
 /// ```
 /// use inbox_consumer::Route;
@@ -62,7 +71,7 @@ fn without_placeholders(read: KeyFn, payload: TypeId) -> KeyFn {
 /// ```
 #[derive(Debug, Clone)]
 #[must_use = "a route does nothing until it has a handler"]
-pub struct Route {
+pub struct Route<T = Untyped> {
     matcher: Matcher,
     pub(super) ordering: Ordering,
     pub(super) overrides: Overrides,
@@ -77,6 +86,30 @@ pub struct Route {
     has_warned: Arc<AtomicBool>,
     /// Whether we have warned that an earlier route intercepts messages with this route's subject.
     has_warned_shadowed: Arc<AtomicBool>,
+    message_type: PhantomData<fn() -> T>,
+}
+
+/// A route whose handler or step can take `P`: a subject or a [`Route`] for any [`Payload`], and [`Route::of`] for its
+/// own type.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a route for a handler that takes `{P}`",
+    note = "for a `TypedMessage`, pass `Route::of::<{P}>()`; for a `Payload`, pass a subject or another `Route`"
+)]
+pub trait RouteFor<P> {
+    #[doc(hidden)]
+    fn into_parts(self) -> (Route, Decoder<P>);
+}
+
+impl<R: Into<Route>, P: Payload> RouteFor<P> for R {
+    fn into_parts(self) -> (Route, Decoder<P>) {
+        (self.into(), <P as Decode<Untyped>>::DECODER)
+    }
+}
+
+impl<T: TypedMessage> RouteFor<T> for Route<T> {
+    fn into_parts(self) -> (Route, Decoder<T>) {
+        (self.cast(), <T as Decode<Typed>>::DECODER)
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -96,6 +129,31 @@ pub(super) enum Ordering {
 }
 
 impl Route {
+    /// Matches the subject of a [`TypedMessage`]. The route's handler or step takes a `T`, and any other does not
+    /// compile.
+    ///
+    /// ```
+    /// use inbox_consumer::{Route, Routes};
+    /// use inbox_core::{BoxError, MemoryTx, TypedMessage};
+    ///
+    /// #[derive(serde::Serialize, serde::Deserialize)]
+    /// struct Charge { cents: u64 }
+    ///
+    /// impl TypedMessage for Charge {
+    ///     const SUBJECT: &str = "cards.charge";
+    /// }
+    ///
+    /// async fn charge(tx: &mut MemoryTx<u64>, job: Charge) -> Result<(), BoxError> {
+    ///     tx.apply(move |total| *total += job.cents);
+    ///     Ok(())
+    /// }
+    ///
+    /// let routes = Routes::new(()).on(Route::of::<Charge>().attempts(3), charge);
+    /// ```
+    pub fn of<T: TypedMessage>() -> Route<T> {
+        Self::exactly(T::SUBJECT).cast()
+    }
+
     /// Matches the subject, topic or routing key. In a dot-separated pattern, `*` matches exactly one segment, and a
     /// trailing `>` matches one or more.
     pub fn subject(pattern: impl Into<String>) -> Self {
@@ -167,7 +225,18 @@ impl Route {
         self.ordering = Ordering::By(key_fn(key));
         self
     }
+}
 
+impl<T: TypedMessage> Route<T> {
+    /// Derives the [ordering key](crate::Consumer::in_order_of) of this route's messages from their value, as the
+    /// method of an untyped route does. Enqueued messages keep the key that they were enqueued with.
+    pub fn in_order_of<K: ToString>(mut self, key: impl Fn(T) -> K + Send + Sync + 'static) -> Self {
+        self.ordering = Ordering::By(key_fn_with(T::decode_payload, key));
+        self
+    }
+}
+
+impl<T> Route<T> {
     /// Gives this route's messages no ordering key, even if the consumer or the broker has one.
     pub fn unordered(mut self) -> Self {
         self.ordering = Ordering::None;
@@ -245,6 +314,25 @@ impl Route {
         self.rate_limit(runs, period)
     }
 
+    fn cast<U>(self) -> Route<U> {
+        Route {
+            matcher: self.matcher,
+            ordering: self.ordering,
+            overrides: self.overrides,
+            concurrency: self.concurrency,
+            rate: self.rate,
+            limit_name: self.limit_name,
+            has_step: self.has_step,
+            is_step_only: self.is_step_only,
+            has_failure_handler: self.has_failure_handler,
+            has_warned: self.has_warned,
+            has_warned_shadowed: self.has_warned_shadowed,
+            message_type: PhantomData,
+        }
+    }
+}
+
+impl Route {
     /// Matches this subject, even if it looks like a pattern.
     pub(super) fn exactly(subject: &str) -> Self {
         Self::new(Matcher::Subject(subject.into()))
@@ -263,6 +351,7 @@ impl Route {
             has_failure_handler: false,
             has_warned: Arc::default(),
             has_warned_shadowed: Arc::default(),
+            message_type: PhantomData,
         }
     }
 

@@ -4,15 +4,15 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-use super::table::{COLLISIONS, GroupState, Rows};
-use crate::error::Result;
+use super::table::{COLLISIONS, StateRow};
 use crate::store::{from_ticks, to_ticks};
 
 const TICK: Duration = Duration::from_millis(1);
 
 /// Whether consumers of version 0.1 may have dead-lettered messages that reused an id. Those consumers left the first
 /// message's record alone, so a purge can delete it while duplicates of the dead letter still arrive.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "Stored", into = "Stored")]
 pub enum OldCollisions {
     /// The group had not run when its first consumer of a later version started.
     None,
@@ -26,30 +26,27 @@ struct Stored {
     before: Option<i64>,
 }
 
-impl GroupState<'_> {
-    /// Reads the row that stores the group's [`OldCollisions`].
-    pub async fn old_collisions(self) -> Result<Rows<OldCollisions>> {
-        self.read(COLLISIONS).await
-    }
+impl StateRow for OldCollisions {
+    const NAME: &str = COLLISIONS;
+}
 
-    /// Stores `new`. Returns `false` and writes nothing if the row has changed since `old` was read.
-    pub async fn set_old_collisions(self, old: &Rows<OldCollisions>, new: OldCollisions) -> Result<bool> {
-        let before = match new {
+impl From<OldCollisions> for Stored {
+    fn from(row: OldCollisions) -> Self {
+        let before = match row {
             OldCollisions::None => None,
             OldCollisions::Before(time) => Some(to_ticks(time, TICK)),
         };
-        let text = serde_json::to_string(&Stored { before }).unwrap_or_else(|_| unreachable!("it has only a number"));
-        self.swap(&old.read, COLLISIONS, Some(&text)).await
+        Self { before }
     }
 }
 
-impl Rows<OldCollisions> {
-    /// Returns the row's value, or `None` if the row is missing or corrupt.
-    pub fn get(&self) -> Option<OldCollisions> {
-        let stored: Stored = serde_json::from_str(self.read.rows.get(COLLISIONS)?).ok()?;
-        match stored.before {
-            Some(ticks) => from_ticks(ticks, TICK).map(OldCollisions::Before),
-            None => Some(OldCollisions::None),
-        }
+impl TryFrom<Stored> for OldCollisions {
+    type Error = &'static str;
+
+    fn try_from(stored: Stored) -> Result<Self, Self::Error> {
+        let Some(ticks) = stored.before else {
+            return Ok(Self::None);
+        };
+        from_ticks(ticks, TICK).map(Self::Before).ok_or("time out of range")
     }
 }

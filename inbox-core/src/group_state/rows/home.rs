@@ -2,11 +2,10 @@
 
 use std::time::{Duration, SystemTime};
 
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::table::{GroupState, HOME, Rows};
-use crate::error::{Error, ErrorKind, Result};
+use super::table::{HOME, StateRow};
 use crate::store::{from_ticks, to_ticks};
 
 const TICK: Duration = Duration::from_micros(1);
@@ -14,7 +13,8 @@ const TICK: Duration = Duration::from_micros(1);
 /// The row in which a shard records whether it is the *home* shard.
 ///
 /// A group with several database shards elects one of them, the home, to store its schedules and rate limits.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Stored", into = "Stored")]
 pub struct HomeRow {
     /// The latest election of a home shard that this shard knows about.
     pub term: Term,
@@ -44,24 +44,10 @@ pub enum HomeRole {
     Witness,
 }
 
-impl GroupState<'_> {
-    /// Reads the row that says whether this shard is the home, the shard that stores schedules and rate limits.
-    pub async fn home(self) -> Result<Rows<HomeRow>> {
-        self.read(HOME).await
-    }
-
-    /// Writes the row that says whether this shard is the home, the shard that stores schedules and rate limits.
-    /// Returns `false` and writes nothing if the row has changed since `old` was read.
-    pub async fn set_home(self, old: &Rows<HomeRow>, new: &HomeRow) -> Result<bool> {
-        self.swap(&old.read, HOME, Some(&new.to_json())).await
-    }
-}
-
-impl Rows<HomeRow> {
-    /// Returns the row if it exists, or an [`ErrorKind::Schema`] error if it cannot be parsed.
-    pub fn get(&self) -> Result<Option<HomeRow>> {
-        self.read.rows.get(HOME).map(|text| HomeRow::parse(text)).transpose()
-    }
+impl StateRow for HomeRow {
+    const NAME: &str = HOME;
+    const IF_CORRUPT: Option<&str> =
+        Some("which shard keeps schedules and rate limits; a newer version, or another program, has written it");
 }
 
 impl Term {
@@ -83,37 +69,43 @@ impl HomeRow {
     pub fn role_in(&self, term: &Term) -> Option<HomeRole> {
         (self.term == *term).then_some(self.role)
     }
+}
 
-    fn to_json(&self) -> String {
-        let (role, since) = match self.role {
-            HomeRole::Home(since) => ("home", since.map(|time| to_ticks(time, TICK))),
-            HomeRole::Successor => ("successor", None),
-            HomeRole::Witness => ("witness", None),
+/// The JSON representation of the row, which is part of the stored format.
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    id: String,
+    role: StoredRole,
+    since: Option<i64>,
+    term: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum StoredRole {
+    Home,
+    Successor,
+    Witness,
+}
+
+impl From<HomeRow> for Stored {
+    fn from(row: HomeRow) -> Self {
+        let (role, since) = match row.role {
+            HomeRole::Home(since) => (StoredRole::Home, since.map(|time| to_ticks(time, TICK))),
+            HomeRole::Successor => (StoredRole::Successor, None),
+            HomeRole::Witness => (StoredRole::Witness, None),
         };
-        json!({ "term": self.term.number, "id": self.term.id, "role": role, "since": since }).to_string()
+        let Term { number: term, id } = row.term;
+        Self { id, role, since, term }
     }
+}
 
-    /// Parses the JSON that [`to_json`](Self::to_json) writes.
-    fn parse(text: &str) -> Result<Self> {
-        let row = serde_json::from_str(text).unwrap_or_default();
-        Self::from_value(&row).ok_or_else(|| {
-            let text = "cannot read which shard keeps schedules and rate limits; a newer version of the inbox, or another \
-                        program, has written the row `home` among the checkpoints";
-            Error::new(ErrorKind::Schema, text)
+impl From<Stored> for HomeRow {
+    fn from(Stored { id, role, since, term }: Stored) -> Self {
+        Term { number: term, id }.row(match role {
+            StoredRole::Home => HomeRole::Home(since.and_then(|ticks| from_ticks(ticks, TICK))),
+            StoredRole::Successor => HomeRole::Successor,
+            StoredRole::Witness => HomeRole::Witness,
         })
-    }
-
-    fn from_value(row: &Value) -> Option<Self> {
-        let role = match row["role"].as_str()? {
-            "home" => HomeRole::Home(row["since"].as_i64().and_then(|ticks| from_ticks(ticks, TICK))),
-            "successor" => HomeRole::Successor,
-            "witness" => HomeRole::Witness,
-            _ => return None,
-        };
-        let term = Term {
-            number: row["term"].as_u64()?,
-            id: row["id"].as_str()?.into(),
-        };
-        Some(Self { term, role })
     }
 }

@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-use super::table::{GroupState, IDS, Rows};
-use crate::error::{Error, ErrorKind, Result};
+use super::table::{GroupState, IDS, Rows, StateRow};
+use crate::error::Result;
 use crate::store::{from_ticks, to_ticks};
 
 const TICK: Duration = Duration::from_millis(1);
@@ -69,18 +69,10 @@ impl IdOrder {
     }
 }
 
-/// The row that stores a group's message id format. If the row is missing, the group's ids are plain hashes.
-#[derive(Debug, Clone, Copy)]
+/// The row that stores a group's message id format. If the row is missing, the group's ids are plain hashes. The JSON
+/// representation is part of the stored format.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct IdOrderRow {
-    /// The group's setting.
-    pub order: IdOrder,
-    /// When the setting was stored, by the store's clock.
-    pub since: SystemTime,
-}
-
-/// The JSON representation of the row, which is part of the stored format.
-#[derive(Serialize, Deserialize)]
-struct Stored {
     first: u64,
     switching: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -88,68 +80,45 @@ struct Stored {
     since: i64,
 }
 
-impl GroupState<'_> {
-    /// Reads the row that stores the group's message id format.
-    pub async fn ids(self) -> Result<Rows<IdOrderRow>> {
-        self.read(IDS).await
-    }
+impl StateRow for IdOrderRow {
+    const NAME: &str = IDS;
+    const IF_CORRUPT: Option<&str> =
+        Some("which ids the group uses; a newer version, or another program, has written it");
+}
 
-    /// Stores `order` as the group's message id format. Returns `false` and writes nothing if the row has changed since
-    /// `old` was read.
-    pub async fn set_ids(self, old: &Rows<IdOrderRow>, order: IdOrder) -> Result<bool> {
-        let text = IdOrderRow {
-            order,
-            since: old.now(),
-        }
-        .to_json();
-        self.swap(&old.read, IDS, text.as_deref()).await
+impl GroupState<'_> {
+    /// Stores `order` as the group's message id format.
+    pub async fn set_id_order(self, old: &Rows<IdOrderRow>, order: IdOrder) -> Result<bool> {
+        let end = match order {
+            IdOrder::Ordered { end, .. } => Some(end),
+            IdOrder::Unordered | IdOrder::Switching { .. } => None,
+        };
+        let row = order.first().map(|first| IdOrderRow {
+            first,
+            switching: end.is_none(),
+            end,
+            since: to_ticks(old.now(), TICK),
+        });
+        self.write(old, row.as_ref()).await
     }
 }
 
 impl Rows<IdOrderRow> {
-    /// Returns the setting, or an [`ErrorKind::Schema`] error if the row cannot be parsed.
-    pub fn get(&self) -> Result<IdOrderRow> {
-        let Some(text) = self.read.rows.get(IDS) else {
-            return Ok(IdOrderRow {
-                order: IdOrder::Unordered,
-                since: self.now(),
-            });
-        };
-        IdOrderRow::parse(text).ok_or_else(|| {
-            let text = "cannot read which ids the group uses; a newer version of the inbox, or another program, has written \
-                        the row `ids` among the checkpoints";
-            Error::new(ErrorKind::Schema, text)
+    /// Returns the group's setting.
+    pub fn order(&self) -> Result<IdOrder> {
+        Ok(match self.get()? {
+            None => IdOrder::Unordered,
+            Some(row) if row.switching => IdOrder::Switching { first: row.first },
+            Some(IdOrderRow { first, end, .. }) => {
+                let end = end.unwrap_or(first);
+                IdOrder::Ordered { first, end }
+            }
         })
     }
-}
 
-impl IdOrderRow {
-    fn parse(text: &str) -> Option<Self> {
-        let stored: Stored = serde_json::from_str(text).ok()?;
-        let first = stored.first;
-        let order = if stored.switching {
-            IdOrder::Switching { first }
-        } else {
-            let end = stored.end.unwrap_or(first);
-            IdOrder::Ordered { first, end }
-        };
-        let since = from_ticks(stored.since, TICK)?;
-        Some(Self { order, since })
-    }
-
-    /// Serializes the row. Returns `None` for the default setting, [`IdOrder::Unordered`], which is stored by deleting
-    /// the row.
-    fn to_json(self) -> Option<String> {
-        let end = match self.order {
-            IdOrder::Ordered { end, .. } => Some(end),
-            IdOrder::Unordered | IdOrder::Switching { .. } => None,
-        };
-        let stored = Stored {
-            first: self.order.first()?,
-            switching: end.is_none(),
-            end,
-            since: to_ticks(self.since, TICK),
-        };
-        Some(serde_json::to_string(&stored).unwrap_or_else(|_| unreachable!("it has only numbers")))
+    /// Returns when the setting was stored, by the store's clock.
+    pub fn stored_at(&self) -> Result<SystemTime> {
+        let since = self.get()?.and_then(|row| from_ticks(row.since, TICK));
+        Ok(since.unwrap_or(self.now()))
     }
 }

@@ -5,8 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-use super::table::{GroupState, LIMITS, Rows};
-use crate::checkpoints::json::to_json;
+use super::table::{GroupState, LIMITS, Rows, StateRow};
 use crate::error::Result;
 use crate::message::MessageId;
 use crate::store::from_ticks;
@@ -40,44 +39,28 @@ pub struct LimitRow {
     pub declared_at: i64,
 }
 
+impl StateRow for LimitRow {
+    const NAME: &str = LIMITS;
+}
+
 impl GroupState<'_> {
-    /// Reads all of the group's rate limits.
-    pub async fn limits(self) -> Result<Rows<LimitRow>> {
-        self.read(LIMITS).await
-    }
-
-    /// Reads the rate limit with the given [id](LimitRow::id).
-    pub async fn limit(self, id: &str) -> Result<Rows<LimitRow>> {
-        self.read(&row_name(id)).await
-    }
-
-    /// Writes a rate limit's row, or deletes it if `new` is `None`.
-    pub async fn set_limit(self, old: &Rows<LimitRow>, id: &str, new: Option<&LimitRow>) -> Result<bool> {
-        let text = new.map(to_json).transpose()?;
-        self.swap(&old.read, &row_name(id), text.as_deref()).await
-    }
-
     /// Checks that we can read and write rate limit rows, without changing any.
     ///
     /// The test write is a compare-and-swap that expects a value that the row never has. The store changes nothing, but
     /// still returns an error if we may not write.
     pub async fn check_limits(self) -> Result<()> {
-        let mut mismatched = self.limit("check").await?.read;
-        mismatched.rows.insert(row_name("check"), "0".into());
-        self.swap(&mismatched, &row_name("check"), Some("1")).await.map(drop)
+        let name = [LIMITS, "check"].concat();
+        let mut mismatched = self.read_prefix::<()>(&name).await?.read;
+        mismatched.rows.insert(name.clone(), "0".into());
+        self.swap(&mismatched, &name, Some("1")).await.map(drop)
     }
 }
 
-fn row_name(id: &str) -> String {
-    format!("{LIMITS}{id}")
-}
-
 impl Rows<LimitRow> {
-    /// Returns a rate limit's state, or the initial state if its row is missing or corrupt.
-    pub fn get(&self, id: &str) -> LimitRow {
-        let text = self.read.rows.get(&row_name(id));
-        text.and_then(|text| serde_json::from_str(text).ok())
-            .unwrap_or_default()
+    /// Returns the state of the rate limit with this [id](LimitRow::id), which is the row's key. Returns the initial
+    /// state if the row is missing or corrupt.
+    pub fn limit(&self, id: &str) -> LimitRow {
+        self.with_key(id).get().ok().flatten().unwrap_or_default()
     }
 
     /// Returns all rate limits, keyed by id.

@@ -36,5 +36,5 @@ pub use self::ids::{IdOrder, IdOrderRow};
 pub use self::limit::LimitRow;
 pub(crate) use self::overview::Overview;
 pub use self::pause::Pause;
-pub use self::table::{GroupState, INTERVAL_AFTER_REFUSAL, Rows, is_refusal};
+pub use self::table::{GroupState, INTERVAL_AFTER_REFUSAL, Rows, StateRow, is_refusal};
 pub use self::timers::TimerState;

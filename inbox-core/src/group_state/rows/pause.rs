@@ -46,7 +46,7 @@ impl Pause {
 impl GroupState<'_> {
     /// Reads the row for this kind of pause. The row exists only while the pause is in effect.
     pub async fn pause(self, pause: Pause) -> Result<Rows<Pause>> {
-        self.read(pause.name()).await
+        self.read_prefix(pause.name()).await
     }
 
     /// Pauses the timers because of [doubt](PauseCause::Doubt) about a gap that was found at `found_at`. Leaves an

@@ -3,6 +3,10 @@
 use std::marker::PhantomData;
 use std::time::{Duration, SystemTime};
 
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::checkpoints::json::to_json;
 use crate::error::{Error, ErrorKind, Result};
 use crate::inbox::Inbox;
 use crate::inbox::deadline::Deadline;
@@ -40,25 +44,63 @@ pub struct GroupState<'s> {
     longest_wait: Option<Duration>,
 }
 
+/// A kind of row, stored as JSON.
+pub trait StateRow: Serialize + DeserializeOwned {
+    /// The row's name. If a group can have several rows of this kind, each name continues with a key.
+    const NAME: &str;
+    /// If a corrupt row is an error, what the row says and how to repair it. With `None`, it counts as missing.
+    const IF_CORRUPT: Option<&str> = None;
+}
+
 /// The raw rows that one read returned, and the store's time at that read. `R` is the type that the rows are parsed
 /// into.
 #[derive(Debug)]
 pub struct Rows<R> {
+    /// What the names of all rows begin with.
+    prefix: String,
     pub(super) read: CheckpointRows,
     kind: PhantomData<R>,
 }
 
 impl<R> Rows<R> {
-    pub(super) fn from_rows(all: &CheckpointRows, prefix: &str) -> Self {
+    fn new(prefix: &str, read: CheckpointRows) -> Self {
         Self {
-            read: all.starting_with(prefix),
+            prefix: prefix.into(),
+            read,
             kind: PhantomData,
         }
+    }
+
+    pub(super) fn from_rows(all: &CheckpointRows, prefix: &str) -> Self {
+        Self::new(prefix, all.starting_with(prefix))
     }
 
     /// Returns when the rows were read, by the store's clock.
     pub const fn now(&self) -> SystemTime {
         self.read.now
+    }
+}
+
+impl<R: StateRow> Rows<R> {
+    /// Selects the row with this key from a [read](GroupState::read) of all rows of its kind.
+    #[must_use]
+    pub fn with_key(&self, key: &str) -> Self {
+        Self::from_rows(&self.read, &[R::NAME, key].concat())
+    }
+
+    /// Returns the row if it exists. May fail with [`ErrorKind::Schema`] [if the row is corrupt](StateRow::IF_CORRUPT).
+    pub fn get(&self) -> Result<Option<R>> {
+        let name = &self.prefix;
+        let Some(text) = self.read.rows.get(name) else {
+            return Ok(None);
+        };
+        match (serde_json::from_str(text), R::IF_CORRUPT) {
+            (Err(error), Some(advice)) => {
+                let text = format!("cannot read the row `{name}` among the checkpoints, which says {advice}");
+                Err(Error::new(ErrorKind::Schema, text).with_source(error))
+            }
+            (row, _) => Ok(row.ok()),
+        }
     }
 }
 
@@ -84,17 +126,28 @@ impl<'s> GroupState<'s> {
 
     /// Returns the time by the store's clock.
     pub async fn now(self) -> Result<SystemTime> {
-        Ok(self.read::<()>(CLOCK_PREFIX).await?.now())
+        Ok(self.read_prefix::<()>(CLOCK_PREFIX).await?.now())
     }
 
-    pub(super) async fn read<R>(self, prefix: &str) -> Result<Rows<R>> {
-        let read = self
-            .with_timeout(self.table()?.read_checkpoints(self.group, prefix))
-            .await?;
-        Ok(Rows {
-            read,
-            kind: PhantomData,
-        })
+    /// Reads all rows of one kind.
+    pub async fn read<R: StateRow>(self) -> Result<Rows<R>> {
+        self.read_prefix(R::NAME).await
+    }
+
+    /// Reads the row of one kind that has this key.
+    pub async fn read_key<R: StateRow>(self, key: &str) -> Result<Rows<R>> {
+        self.read_prefix(&[R::NAME, key].concat()).await
+    }
+
+    /// Replaces the one row that `old` has selected, or deletes it if `new` is `None`.
+    pub async fn write<R: StateRow>(self, old: &Rows<R>, new: Option<&R>) -> Result<bool> {
+        let text = new.map(to_json).transpose()?;
+        self.swap(&old.read, &old.prefix, text.as_deref()).await
+    }
+
+    pub(super) async fn read_prefix<R>(self, prefix: &str) -> Result<Rows<R>> {
+        let read = self.table()?.read_checkpoints(self.group, prefix);
+        Ok(Rows::new(prefix, self.with_timeout(read).await?))
     }
 
     pub(super) async fn swap(self, read: &CheckpointRows, name: &str, new: Option<&str>) -> Result<bool> {

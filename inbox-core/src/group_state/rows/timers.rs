@@ -41,7 +41,7 @@ struct Marker {
 impl GroupState<'_> {
     /// Reads whether the timers may fire.
     pub async fn timers(self) -> Result<TimerState> {
-        let read = self.read::<()>(PREFIX).await?.read;
+        let read = self.read_prefix::<()>(PREFIX).await?.read;
         // A marker far in the future means that the store's clock has jumped back. Do not wait for it to catch up.
         let is_fresh =
             |Marker { at }| u128::from(at.abs_diff(to_ticks(read.now, MILLISECOND))) < REPAIR_MARKER_TTL.as_millis();
@@ -56,7 +56,7 @@ impl GroupState<'_> {
 
     /// Makes the timers and schedules of all processes wait for the next six seconds.
     pub async fn mark_repair(self) -> Result<()> {
-        let read = self.read::<()>(TIMERS_WAIT).await?.read;
+        let read = self.read_prefix::<()>(TIMERS_WAIT).await?.read;
         let text = format!(r#"{{"at":{}}}"#, to_ticks(read.now, MILLISECOND));
         // If the swap fails, another consumer has just renewed the marker.
         if read.rows.get(TIMERS_WAIT) != Some(&text) {

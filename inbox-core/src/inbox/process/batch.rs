@@ -5,11 +5,11 @@ use std::fmt;
 use super::failure::Failure;
 use crate::claim::Claim;
 use crate::error::{BoxError, Error, Remains, Result};
-use crate::follow_ups;
 use crate::inbox::deadline::Deadline;
 use crate::inbox::{Inbox, boxed};
 use crate::message::Delivery;
 use crate::outcome::Outcome;
+use crate::running_handler;
 use crate::store::Transactions;
 use crate::store::internal::fitting;
 use crate::telemetry::meter;
@@ -259,7 +259,7 @@ impl<S: Transactions> Inbox<S> {
                     self.handler_error(cause)
                 })
             };
-            let result = deadline.wait(follow_ups::track(self.group(), run)).await;
+            let result = deadline.wait(running_handler::processing(self.group(), run)).await;
             if let Err(mut failure) = self.commit_or_roll_back(tx, result, deadline).await {
                 failure.failed_positions = failed.iter().filter_map(|index| new.get(*index).copied()).collect();
                 match failure.remains {

@@ -7,11 +7,11 @@ use super::attempts::Attempts;
 use super::failure::Failure;
 use crate::claim::Claim;
 use crate::error::{BoxError, Result};
-use crate::follow_ups;
 use crate::inbox::Inbox;
 use crate::inbox::deadline::Deadline;
 use crate::message::Delivery;
 use crate::outcome::Outcome;
+use crate::running_handler;
 use crate::store::Transactions;
 use crate::telemetry::meter;
 #[cfg(doc)]
@@ -122,7 +122,7 @@ impl<S: Transactions> Inbox<S> {
                     let _time = meter::time(self.group(), "handle");
                     handler(&mut tx).await.map_err(|error| self.handler_error(error))
                 };
-                let result = deadline.wait(follow_ups::track(self.group(), run)).await;
+                let result = deadline.wait(running_handler::processing(self.group(), run)).await;
                 self.commit_or_roll_back(tx, result, deadline)
                     .await
                     .map(Outcome::Processed)

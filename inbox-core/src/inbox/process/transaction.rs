@@ -136,15 +136,20 @@ impl<S: Transactions> Inbox<S> {
     pub(crate) async fn roll_back(&self, tx: S::Tx) -> Result<()> {
         const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(5);
         let rolled_back = tokio::time::timeout(ROLLBACK_TIMEOUT, self.store.rollback(tx)).await;
-        let rolled_back = rolled_back.unwrap_or_else(|_| {
-            Err(Error::new(
-                ErrorKind::Unavailable,
-                "the store did not answer the rollback",
-            ))
-        });
-        if let Err(error) = &rolled_back {
-            tracing::debug!(%error, "the rollback failed; the database rolls back when the connection is closed");
-        }
-        rolled_back
+        rollback_result(rolled_back.ok())
     }
+}
+
+/// `answer` is `None` if the store did not answer in time.
+fn rollback_result(answer: Option<Result<()>>) -> Result<()> {
+    let rolled_back = answer.unwrap_or_else(|| {
+        Err(Error::new(
+            ErrorKind::Unavailable,
+            "the store did not answer the rollback",
+        ))
+    });
+    if let Err(error) = &rolled_back {
+        tracing::debug!(%error, "the rollback failed; the database rolls back when the connection is closed");
+    }
+    rolled_back
 }

@@ -16,6 +16,9 @@ const SKIP_LENGTH: usize = 8;
 /// relays dequeue from them.
 const DESTINATION: &str = "destination";
 
+/// Like [`DESTINATION`], for [`Owner::Tenants`].
+const TENANTS: &str = "tenants";
+
 /// The length of an owner's or a tenant's hash in a lane's name.
 const HASH_LENGTH: usize = 16;
 
@@ -68,18 +71,47 @@ pub enum Owner {
     /// Nothing in particular.
     #[default]
     None,
-    /// The rate limit or concurrency limit of the route with this hash.
+    /// The rate limit or concurrency limit of the route with this hash. Shortened hashes of the routes that it has
+    /// [succeeded](Self::succeeding) can follow.
     Route(String),
     /// A consumer of the broker source with this hash.
     Source(String),
     /// A topic, stream or binding that an outbox's broker lacks. The lane's tenant part is the destination's hash.
     Destination,
+    /// A move to their tenants' lanes, which hold only due jobs. Behind the jobs without a tenant, one backlog of those
+    /// would delay the retries and delayed jobs of every tenant.
+    Tenants,
 }
 
 impl Owner {
     /// Returns the owner for the route with this stored name.
     pub fn route(name: &str) -> Self {
         Self::Route(hash([name], HASH_LENGTH))
+    }
+
+    /// Returns the owner for a job that this route takes from the lane of `earlier`.
+    ///
+    /// Two versions of an application can have different limited routes for a job. The result names both, so each version
+    /// finds its own route there, and neither moves the job again. A lane's name has room for three routes.
+    #[must_use]
+    pub fn succeeding(&self, earlier: &Self) -> Self {
+        match self {
+            Self::Route(hash) => Self::Route([&**hash].into_iter().chain(earlier.routes().take(2)).collect()),
+            other => other.clone(),
+        }
+    }
+
+    /// Returns the position of `route` among the routes that this owner names, of which the first is the latest.
+    pub fn position_of(&self, route: &Self) -> Option<usize> {
+        let route = route.routes().next()?;
+        self.routes().position(|other| other == route)
+    }
+
+    /// Returns the shortened hashes of the routes that this owner names.
+    fn routes(&self) -> impl Iterator<Item = &str> {
+        let hashes = if let Self::Route(hashes) = self { hashes } else { "" };
+        let starts = [0, HASH_LENGTH, HASH_LENGTH + SKIP_LENGTH].into_iter();
+        starts.filter_map(|start| hashes.get(start..start + SKIP_LENGTH))
     }
 
     /// Returns the owner for a broker source.
@@ -112,6 +144,7 @@ impl Lane {
         let owner = match next().split_at_checked(1) {
             Some(("r", hash)) => Owner::Route(hash.into()),
             Some(("s", DESTINATION)) => Owner::Destination,
+            Some(("s", TENANTS)) => Owner::Tenants,
             Some(("s", hash)) => Owner::Source(hash.into()),
             _ => Owner::None,
         };
@@ -171,6 +204,7 @@ impl Lane {
             Owner::Route(hash) => ("r", hash.as_str()),
             Owner::Source(hash) => ("s", hash.as_str()),
             Owner::Destination => ("s", DESTINATION),
+            Owner::Tenants => ("s", TENANTS),
         };
         format!("{priority}/{kind}{owner}/{}/", self.skips)
     }
@@ -226,6 +260,7 @@ mod tests {
             |lane| lane.priority = Priority::High,
             |lane| *lane = Lane::of(Priority::Low),
             |lane| lane.owner = Owner::Destination,
+            |lane| lane.owner = Owner::Tenants,
         ] {
             change(&mut lane);
             names.push(lane.to_string());
@@ -239,6 +274,7 @@ mod tests {
             "high/r3758a0a14262d7bc/3758a0a1/611983f3442023dd",
             "low",
             "low/sdestination",
+            "low/stenants",
         ];
         assert_eq!(names, expected);
     }
@@ -247,13 +283,16 @@ mod tests {
     fn skips_start_again_before_the_name_gets_too_long() {
         let mut lane = Lane {
             priority: Priority::High,
-            owner: Owner::route("mails"),
+            owner: (["a", "b", "c", "d"].map(Owner::route).iter())
+                .fold(Owner::None, |earlier, route| route.succeeding(&earlier)),
             skips: String::new(),
             tenant: Lane::tenant_of("acme"),
         };
         let signature = |number: usize| Lane::signature([&*number.to_string()]);
         assert!((0..MAX_SKIPS).all(|number| lane.skip(&signature(number))));
         assert!(lane.to_string().len() <= 255);
+        let positions = ["a", "b", "c", "d"].map(|route| lane.owner.position_of(&Owner::route(route)));
+        assert_eq!(positions, [None, Some(2), Some(1), Some(0)]);
         assert!((0..MAX_SKIPS).all(|number| lane.is_skipped_by(&signature(number))));
         assert!(!lane.skip(&signature(MAX_SKIPS)));
         assert_eq!(lane.skips, signature(MAX_SKIPS));

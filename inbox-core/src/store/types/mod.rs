@@ -17,6 +17,7 @@ mod update;
 
 // Declared last, so that rustdoc lists the constructor of `PendingMessage` before the items that these modules add.
 mod lane;
+mod lane_hint;
 mod notes;
 
 pub use self::dequeue::{LaneQuota, Take, Taken};
@@ -24,7 +25,7 @@ pub use self::due::Due;
 pub use self::health::{Finding, Health, Severity};
 pub use self::lane::{Lane, Owner, Priority};
 pub use self::new_message::{Enqueued, NewMessage};
-pub use self::notes::{BeforeDiscard, FailedAttempt, IdNote, Notes, StartMark};
+pub use self::notes::{BeforeDiscard, FailedAttempt, IdNote, Notes, ProgressNote, StartMark};
 pub use self::operators::{Amendment, KeyQueue, PendingChange, Revision, ScanPage, Scanned};
 pub use self::pending_message::{PendingCounts, PendingMessage, PendingState};
 pub use self::purge::{Purge, PurgeCursor, Purged};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::{Lane, Notes, PendingMessage, PendingState, Priority};
+use super::{Lane, Notes, Owner, PendingMessage, PendingState, Priority};
 #[cfg(doc)]
 use crate::Transactions;
 use crate::claim::Processed;
@@ -53,6 +53,8 @@ pub struct NewMessage {
     pub priority: Priority,
     /// The [tenant part](Lane::tenant) for the [fairness key](Self::fairness_key), or empty.
     pub(crate) tenant: String,
+    /// Whether the tenant comes from [`inherit`](Self::inherit), and so yields to an ordering key.
+    is_tenant_inherited: bool,
     id_origin: IdOrigin,
     is_first_wins: bool,
 }
@@ -61,6 +63,8 @@ pub struct NewMessage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum IdOrigin {
     Application,
+    /// Random, so it differs if the caller runs again.
+    Generated(MessageId),
     /// Derived from the message's cause, subject and payload.
     Content(MessageId),
     /// Derived from the message's cause and a name.
@@ -79,6 +83,26 @@ impl NewMessage {
         Ok(message.into())
     }
 
+    /// Creates an empty message with a new id.
+    pub(crate) fn with_generated_id() -> Self {
+        let id = MessageId::generate();
+        Self {
+            id_origin: IdOrigin::Generated(id),
+            ..Message::new(id, []).into()
+        }
+    }
+
+    /// Returns the message's id, to look up its [status](crate::Inbox::status) or [cancel](crate::Inbox::cancel) it.
+    pub const fn id(&self) -> MessageId {
+        self.message.id
+    }
+
+    /// Returns whether the id is still the one that [`job`](Self::job) has generated.
+    #[doc(hidden)]
+    pub fn has_generated_id(&self) -> bool {
+        self.id_origin == IdOrigin::Generated(self.message.id)
+    }
+
     /// Creates a message whose payload is `value` as JSON.
     ///
     /// # Errors
@@ -94,16 +118,21 @@ impl NewMessage {
     /// # Errors
     ///
     /// Returns [`ErrorKind::InvalidInput`] if `value` cannot be serialized as JSON, such as a map with non-string keys.
-    pub fn with_json(mut self, value: &(impl Serialize + ?Sized)) -> Result<Self> {
-        self.message.payload = serde_json::to_vec(value).map_err(|error| {
+    pub fn with_json(self, value: &(impl Serialize + ?Sized)) -> Result<Self> {
+        let payload = serde_json::to_vec(value).map_err(|error| {
             Error::new(
                 ErrorKind::InvalidInput,
                 "cannot write the payload as JSON; change its type",
             )
             .with_source(error)
         })?;
+        Ok(self.with_content("application/json", payload))
+    }
+
+    pub(crate) fn with_content(mut self, content_type: &str, payload: Vec<u8>) -> Self {
+        self.message.payload = payload;
         self.message.headers.remove(CONTENT_TYPE);
-        Ok(self.header(CONTENT_TYPE, "application/json"))
+        self.header(CONTENT_TYPE, content_type)
     }
 
     /// Sets the subject, topic or routing key.
@@ -135,6 +164,9 @@ impl NewMessage {
     /// With sharded Redis, these guarantees hold per shard.
     pub fn ordering_key(mut self, key: impl Into<String>) -> Self {
         self.ordering_key = Some(key.into());
+        if self.is_tenant_inherited {
+            self.tenant.clear();
+        }
         self
     }
 
@@ -154,7 +186,27 @@ impl NewMessage {
     /// A job cannot also have an [ordering key](Self::ordering_key()), and enqueuing such a job fails.
     pub fn fairness_key(mut self, key: impl AsRef<str>) -> Self {
         self.tenant = Lane::tenant_of(key.as_ref());
+        self.is_tenant_inherited = false;
         self
+    }
+
+    /// Replaces the priority and the fairness key with those of `parent`, the message that a handler or a step has
+    /// received. Without this call, a job inherits nothing, so the child of an urgent job waits behind normal ones.
+    ///
+    /// A job with an [ordering key](Self::ordering_key()) gets only the priority, whichever you set first.
+    pub fn inherit(mut self, parent: &Message) -> Self {
+        let lane = parent.hinted_lane();
+        (self.priority, self.tenant) = (lane.priority, lane.tenant);
+        self.is_tenant_inherited = true;
+        if self.ordering_key.is_some() {
+            self.tenant.clear();
+        }
+        self
+    }
+
+    /// Returns whether the application has called [`fairness_key`](Self::fairness_key).
+    pub(crate) fn has_own_tenant(&self) -> bool {
+        !self.tenant.is_empty() && !self.is_tenant_inherited
     }
 
     /// Lets the first message with this id win. If a different message already has the id, this one is dropped, and the
@@ -178,7 +230,7 @@ impl NewMessage {
     /// Returns [`ErrorKind::InvalidInput`] if the message exceeds a limit.
     #[doc(hidden)]
     pub fn check_size(&self) -> Result<()> {
-        if self.ordering_key.is_some() && !self.tenant.is_empty() {
+        if self.ordering_key.is_some() && self.has_own_tenant() {
             let why = "it has both an ordering key and a fairness key, so it was not stored; remove one of them";
             return Err(Error::invalid("message", &self.message.original_id, why));
         }
@@ -210,6 +262,8 @@ impl NewMessage {
             // A tenant's lane holds only due jobs. A consumer moves a delayed job there, so the notes keep the tenant.
             if self.delay.is_zero() {
                 lane.tenant.clone_from(&self.tenant);
+            } else {
+                lane.owner = Owner::Tenants;
             }
             let notes = Notes {
                 tenant: Some(self.tenant),
@@ -275,6 +329,7 @@ impl From<Message> for NewMessage {
             ordering_key: None,
             priority: Priority::Normal,
             tenant: String::new(),
+            is_tenant_inherited: false,
             id_origin: IdOrigin::Application,
             is_first_wins: false,
         }

@@ -1,29 +1,28 @@
 //! [`Partition`] tracks one partition's unacked messages and computes the offset that is safe to commit.
 
+mod buffer;
 mod progress;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Instant;
 
 use inbox_core::MessageId;
-use slab::Slab;
 
+use self::buffer::{Arrival, Buffer};
 pub(crate) use self::progress::Progress;
 use super::commit::Commit;
 use super::crashes::{CrashDetector, WINDOW_SIZE};
 use super::database_tag::DatabaseName;
-use crate::message::received::Received;
+use crate::message::block::Block;
 
-/// Identifies a buffered message within its partition. The offset alone is ambiguous, because Kafka reuses offsets
-/// after truncating the log.
+/// Identifies a buffered message within its partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Position {
     offset: i64,
-    arrival: u64,
-    /// The message's key in the `unfinished` slab. Keys are reused once a message is acked.
-    slot: usize,
+    arrival: Arrival,
 }
 
 /// A range of offsets for which the client received no messages, because they held transaction markers, or messages
@@ -41,7 +40,9 @@ pub(crate) struct Delivery {
     /// The message's offset, or `None` if the log was truncated or recreated and the offset no longer refers to this
     /// message.
     pub(crate) offset: Option<u64>,
-    pub(crate) received: Received,
+    pub(crate) block: Arc<Block>,
+    /// The message's index in `block`.
+    pub(crate) index: usize,
     pub(crate) count: u32,
     pub(crate) is_suspect: bool,
 }
@@ -49,15 +50,14 @@ pub(crate) struct Delivery {
 #[derive(Debug, Default)]
 pub(crate) struct Partition {
     /// All messages that were received but not yet acked. Kafka has no nack, so we also redeliver from this buffer.
-    unfinished: Slab<Unfinished>,
-    /// Messages awaiting their first delivery, in arrival order.
-    undelivered: VecDeque<Position>,
+    unfinished: Buffer,
+    /// This message and all later ones await their first delivery.
+    first_undelivered: Arrival,
     /// Nacked messages, ordered by redelivery time.
     nacked: BTreeSet<(Instant, Position)>,
-    /// Memory used by the messages in `undelivered` and `nacked`. Messages being processed are not counted, because the
+    /// Memory used by the undelivered and nacked messages. Messages being processed are not counted, because the
     /// consumer applies its own limit to those.
     buffered_bytes: usize,
-    arrivals: u64,
     /// The offset that the client reads next.
     read_up_to: Option<i64>,
     /// The log start offset. Kafka has deleted all messages below it.
@@ -73,18 +73,6 @@ pub(crate) struct Partition {
     pub(crate) progress: Progress,
 }
 
-#[derive(Debug)]
-struct Unfinished {
-    position: Position,
-    received: Received,
-    deliveries: u32,
-    /// When to redeliver the message. Set only while the message is in `nacked`.
-    due: Option<Instant>,
-    /// Set if the client rewound to this message's offset or earlier after receiving it. The offset may now belong to a
-    /// different message.
-    is_replaced: bool,
-}
-
 impl Partition {
     pub(crate) const fn needs_committed_offset(&self) -> bool {
         self.crash_detector.is_none()
@@ -98,37 +86,31 @@ impl Partition {
             return;
         };
         self.progress.inherit(found);
-        match self.undelivered.front() {
+        match self.next_undelivered() {
             Some(first) if first.offset < offset => self.progress.rewind(first.offset),
             Some(first) => self.record_gap(offset, first.offset),
             None => self.read_up_to = self.read_up_to.or(Some(offset)),
         }
     }
 
-    pub(crate) fn receive(&mut self, offset: i64, received: Received) {
-        // Check whether the client has moved backward. `skip_to` does so by comparing `offset` with our read position,
+    pub(crate) fn receive(&mut self, block: Block) {
+        let Some(first) = block.records().first().map(|record| record.offset) else {
+            return;
+        };
+        // Check whether the client has moved backward. `skip_to` does so by comparing the offset with our read position,
         // but the committed offset (`floor`) can be ahead of that position: when Kafka deletes unread messages, we
         // commit the offset after them. So compare with the committed offset too.
-        if self.progress.floor() > Some(offset) {
-            self.rewind(offset);
+        if self.progress.floor() > Some(first) {
+            self.rewind(first);
         }
-        self.skip_to(offset);
-        // A message below the cached log start offset means that the topic was recreated, so the cached value is stale.
-        self.log_start.take_if(|start| *start > offset);
-        self.arrivals += 1;
-        let arrival = self.arrivals;
-        let slot = self.unfinished.vacant_key();
-        let position = Position { offset, arrival, slot };
-        self.buffered_bytes += received.memory();
-        self.unfinished.insert(Unfinished {
-            position,
-            received,
-            deliveries: 0,
-            due: None,
-            is_replaced: false,
-        });
-        self.undelivered.push_back(position);
-        self.read_up_to = Some(offset + 1);
+        for record in block.records() {
+            self.skip_to(record.offset);
+            // A message below the cached log start offset means that the topic was recreated, so that value is stale.
+            self.log_start.take_if(|start| *start > record.offset);
+            self.buffered_bytes += record.memory();
+            self.read_up_to = Some(record.offset + 1);
+        }
+        self.unfinished.push(Arc::new(block));
     }
 
     /// Advances the read position to `offset`, past offsets that hold no message, such as transaction markers. All
@@ -144,9 +126,7 @@ impl Partition {
     /// Handles the client moving back to `offset` because the log was truncated or the topic was recreated.
     fn rewind(&mut self, offset: i64) {
         self.progress.rewind(offset);
-        for (_, message) in &mut self.unfinished {
-            message.is_replaced |= message.position.offset >= offset;
-        }
+        self.unfinished.mark_replaced(offset);
     }
 
     fn record_gap(&mut self, from: i64, to: i64) {
@@ -191,32 +171,40 @@ impl Partition {
     pub(crate) fn next(&self, now: Instant) -> Option<Position> {
         match self.nacked.first() {
             Some(&(due, position)) if due <= now => Some(position),
-            _ => self.undelivered.front().copied().filter(|next| self.may_deliver(next)),
+            _ => self.next_undelivered().filter(|next| self.may_deliver(next)),
         }
+    }
+
+    fn next_undelivered(&self) -> Option<Position> {
+        let arrival = self.first_undelivered;
+        let offset = self.unfinished.offset(arrival)?;
+        Some(Position { offset, arrival })
     }
 
     /// Marks the next ready message as delivered and returns it, unless it is larger than `max_size` bytes.
     pub(crate) fn deliver(&mut self, now: Instant, max_size: usize) -> Option<Delivery> {
         let position = self.next(now)?;
-        let message = self.unfinished.get_mut(position.slot)?;
-        if message.received.size() > max_size {
+        let message = self.unfinished.get(position.arrival)?;
+        let (record, state) = (message.record, message.state);
+        if record.size > max_size {
             return None;
         }
-        if message.due.take().is_some() {
+        if state.due.take().is_some() {
             self.nacked.pop_first();
         } else {
-            self.undelivered.pop_front();
+            self.first_undelivered += 1;
         }
-        self.buffered_bytes -= message.received.memory();
-        message.deliveries = message.deliveries.saturating_add(1);
-        if !message.is_replaced {
+        self.buffered_bytes -= record.memory();
+        state.deliveries = state.deliveries.saturating_add(1);
+        if !state.is_replaced {
             self.progress.record_delivery(position.offset);
         }
         Some(Delivery {
             position,
-            offset: (!message.is_replaced).then_some(position.offset.unsigned_abs()),
-            received: message.received.clone(),
-            count: message.deliveries,
+            offset: (!state.is_replaced).then_some(position.offset.unsigned_abs()),
+            block: Arc::clone(message.block),
+            index: message.index,
+            count: state.deliveries,
             is_suspect: self
                 .crash_detector
                 .as_ref()
@@ -225,31 +213,30 @@ impl Partition {
     }
 
     pub(crate) fn ack(&mut self, position: Position, id: Option<MessageId>, database: Option<DatabaseName>) {
-        if self.find(position).is_none() {
+        let Some((record, state)) = self.unfinished.ack(position.arrival) else {
             return;
-        }
-        let message = self.unfinished.remove(position.slot);
-        if !message.is_replaced {
+        };
+        if !state.is_replaced {
             self.progress.record_ack(position.offset, id, database);
         }
-        if let Some(due) = message.due {
+        if let Some(due) = state.due {
             self.nacked.remove(&(due, position));
-            self.buffered_bytes -= message.received.memory();
+            self.buffered_bytes -= record.memory();
         }
     }
 
     pub(crate) fn nack(&mut self, position: Position, due: Instant) {
-        if let Some(message @ Unfinished { due: None, .. }) = self.find(position) {
-            message.due = Some(due);
-            self.buffered_bytes += message.received.memory();
+        let message = self.unfinished.get(position.arrival);
+        if let Some(message) = message.filter(|message| message.state.due.is_none()) {
+            message.state.due = Some(due);
+            self.buffered_bytes += message.record.memory();
             self.nacked.insert((due, position));
         }
     }
 
-    /// Looks up a buffered message. Returns `None` if it has already been acked.
-    fn find(&mut self, position: Position) -> Option<&mut Unfinished> {
-        let occupant = self.unfinished.get_mut(position.slot)?;
-        (occupant.position == position).then_some(occupant)
+    /// Frees the memory of acked messages that share a block with a few unacked ones.
+    pub(crate) fn compact(&mut self) {
+        self.unfinished.compact();
     }
 
     pub(crate) fn next_due(&self) -> Option<Instant> {
@@ -257,15 +244,16 @@ impl Partition {
     }
 
     pub(crate) fn buffered(&self) -> usize {
-        self.undelivered.len() + self.nacked.len()
+        let undelivered = usize::try_from(self.unfinished.arrivals - self.first_undelivered);
+        undelivered.unwrap_or_else(|_| unreachable!("these messages are in memory")) + self.nacked.len()
     }
 
     pub(crate) const fn buffered_bytes(&self) -> usize {
         self.buffered_bytes
     }
 
-    pub(crate) fn has_undelivered(&self) -> bool {
-        !self.undelivered.is_empty()
+    pub(crate) const fn has_undelivered(&self) -> bool {
+        self.first_undelivered < self.unfinished.arrivals
     }
 
     /// Returns whether the next undelivered message must wait for an offset commit.
@@ -273,7 +261,7 @@ impl Partition {
     /// The commit's metadata tells the next owner what happened if we crash. If the previous owner stopped cleanly,
     /// only our first delivery waits. If it crashed, each new group of messages waits.
     pub(crate) fn awaits_commit(&self) -> bool {
-        self.undelivered.front().is_some_and(|next| !self.may_deliver(next))
+        self.next_undelivered().is_some_and(|next| !self.may_deliver(&next))
     }
 
     fn may_deliver(&self, position: &Position) -> bool {
@@ -286,12 +274,8 @@ impl Partition {
     /// commit's metadata says that we are still running, so that the partition's next owner can detect a crash.
     pub(crate) fn running_commit(&self) -> Option<Commit> {
         let window = if self.awaits_commit() { WINDOW_SIZE } else { 0 };
-        let wanted = self
-            .undelivered
-            .iter()
-            .take(window)
-            .map(|position| position.offset)
-            .max();
+        let undelivered = (self.first_undelivered..self.unfinished.arrivals).take(window);
+        let wanted = undelivered.filter_map(|arrival| self.unfinished.offset(arrival)).max();
         let marker = self.crash_detector.as_ref()?.marker(wanted);
         let commit = self.progress.commit(self.safe_offset()?, Some(marker));
         (self.confirmed != Some(commit)).then_some(commit)
@@ -324,11 +308,6 @@ impl Partition {
 
     /// Records that Kafka confirmed `commit`.
     pub(crate) fn confirm(&mut self, commit: Commit) {
-        // Shrink the slab when it is mostly empty. Otherwise each partition would keep the capacity of its largest
-        // backlog forever.
-        if self.unfinished.len() < self.unfinished.capacity() / 8 {
-            self.unfinished.shrink_to_fit();
-        }
         self.confirmed = Some(commit);
         self.progress.confirm(commit);
         if let (Some(crash_detector), Some(marker)) = (&mut self.crash_detector, commit.marker) {
@@ -340,7 +319,11 @@ impl Partition {
     ///
     /// Offsets can have gaps, so we cannot simply advance the committed offset by one for each ack.
     fn safe_offset(&self) -> Option<i64> {
-        let unfinished = self.unfinished.iter().map(|(_, message)| message.position.offset);
-        Some(unfinished.fold(self.first_unread()?, i64::min))
+        let unread = self.first_unread()?;
+        Some(
+            self.unfinished
+                .lowest_offset()
+                .map_or(unread, |offset| offset.min(unread)),
+        )
     }
 }

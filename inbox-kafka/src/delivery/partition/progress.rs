@@ -67,7 +67,7 @@ impl Progress {
         });
     }
 
-    pub(super) fn floor(&self) -> Option<i64> {
+    pub(crate) fn floor(&self) -> Option<i64> {
         self.epoch.map(|epoch| epoch.floor)
     }
 

@@ -26,6 +26,9 @@ fn check<S: Strategy>(cases: u32, strategy: &S, test: impl Fn(S::Value)) {
 #[derive(Debug, Clone)]
 enum Event {
     Read,
+    /// Reads up to this many messages at once.
+    ReadBlock(usize),
+    Compact,
     /// The client moves back by this many offsets.
     Rewind(i64),
     Deliver,
@@ -42,7 +45,9 @@ enum Event {
 
 fn event() -> impl Strategy<Value = Event> {
     prop_oneof![
-        12 => Just(Event::Read),
+        8 => Just(Event::Read),
+        2 => (2..9_usize).prop_map(Event::ReadBlock),
+        3 => Just(Event::Compact),
         1 => (1..5_i64).prop_map(Event::Rewind),
         12 => Just(Event::Deliver),
         12 => any::<Index>().prop_map(Event::Ack),
@@ -107,6 +112,8 @@ impl World {
     fn play(&mut self, event: &Event) {
         match event {
             Event::Read => self.read(),
+            Event::ReadBlock(count) => self.read_block(*count),
+            Event::Compact => self.owner.compact(),
             Event::Rewind(distance) => self.cursor -= distance,
             Event::Deliver => drop(self.deliver()),
             Event::Ack(_) | Event::Nack(..) if self.receipts.is_empty() => {}
@@ -157,9 +164,15 @@ impl World {
         self.play(&Event::Commit);
     }
 
+    fn read_block(&mut self, count: usize) {
+        let block = Block::of_offsets(self.log.range(self.cursor..).take(count).copied());
+        self.cursor = block.records().last().map_or(self.cursor, |last| last.offset + 1);
+        self.owner.receive(block);
+    }
+
     fn read(&mut self) {
         if let Some(&offset) = self.log.range(self.cursor..).next() {
-            self.owner.receive(offset, Received::default());
+            self.owner.receive(Block::of_offsets([offset]));
             self.cursor = offset + 1;
         } else {
             self.owner.skip_to(self.end);
@@ -295,18 +308,18 @@ fn killer_far_beyond_the_last_commit_is_found() {
 fn ack_from_before_a_truncation_does_not_finish_the_new_message_at_its_offset() {
     let mut world = World::new([7].into());
     let old = world.next().unwrap();
-    world.owner.receive(7, Received::default());
+    world.owner.receive(Block::of_offsets([7]));
     world.owner.ack(old.position, None, None);
     assert_eq!(world.owner.safe_offset(), Some(7));
 }
 
 #[test]
-fn late_reply_does_not_reach_the_next_message_in_its_slot() {
+fn late_reply_does_not_reach_the_next_message() {
     let mut world = World::new([7].into());
     let old = world.next().unwrap().position;
     world.owner.ack(old, None, None);
-    world.owner.receive(9, Received::default());
-    assert_eq!(world.deliver().unwrap().position.slot, old.slot);
+    world.owner.receive(Block::of_offsets([9]));
+    world.deliver().unwrap();
 
     world.owner.nack(old, world.now);
     world.owner.ack(old, None, None);
@@ -314,13 +327,43 @@ fn late_reply_does_not_reach_the_next_message_in_its_slot() {
 }
 
 #[test]
-fn commit_frees_the_room_of_a_finished_backlog() {
-    let mut world = World::new((0..1_000).collect());
-    while let Some(delivery) = world.next() {
-        world.ack(delivery.position);
+fn small_slow_message_does_not_keep_a_large_neighbor() {
+    for (acked, held) in [(0, 1), (1, 2)] {
+        let mut world = World::new([0, 1].into());
+        world.owner.receive(Block::of_sizes(&[60_000, 100]));
+        world.play(&Event::Commit);
+        let positions = [(); 2].map(|()| world.owner.deliver(world.now, usize::MAX).unwrap().position);
+        world.ack(positions[acked]);
+        world.owner.compact();
+        assert_eq!(world.owner.unfinished.held(), held);
     }
-    world.play(&Event::Commit);
-    assert_eq!(world.owner.unfinished.capacity(), 0);
+}
+
+#[test]
+fn slow_messages_do_not_keep_their_block_and_can_still_be_nacked() {
+    let mut world = World::new((0..1_000).collect());
+    world.read_block(1_000);
+    let mut slow = Vec::new();
+    while let Some(Delivery { position, .. }) = world.next() {
+        match position.offset {
+            300 | 700 => slow.push(position),
+            _ => world.ack(position),
+        }
+    }
+    world.owner.nack(slow[0], world.now);
+    world.owner.compact();
+    world.owner.nack(slow[1], world.now);
+    assert_eq!(
+        (world.owner.unfinished.held(), world.owner.safe_offset()),
+        (2, Some(300))
+    );
+    for position in slow {
+        let again = world.deliver().unwrap();
+        assert_eq!((again.position, again.count), (position, 2));
+        assert_eq!(again.block.records()[again.index].offset, position.offset);
+        world.ack(position);
+    }
+    assert!(world.owner.is_finished() && world.owner.buffered_bytes() == 0);
 }
 
 #[test]
@@ -434,7 +477,7 @@ fn tag_stays_within_the_log_and_the_since_range() {
     // A group without an offset begins at the start of the log.
     world.owner = Partition::default();
     world.owner.inherit(None);
-    world.owner.receive(7, Received::default());
+    world.owner.receive(Block::of_offsets([7]));
     world.owner.confirm(world.owner.running_commit().unwrap());
     assert_eq!(world.evidence(), (Some(7), 0));
 }

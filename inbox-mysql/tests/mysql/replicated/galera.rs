@@ -21,7 +21,7 @@ use crate::place::Place;
 static CLUSTER: LazyLock<Galera> = LazyLock::new(Galera::start);
 
 mod conformance {
-    inbox_conformance::laws!(strict: super::Place::on(&super::CLUSTER.urls()).await);
+    inbox_conformance::laws!(super::Place::on(&super::CLUSTER.urls()).await);
 }
 
 /// Returns an inbox on each node. All of them set up the tables at once.

@@ -7,7 +7,7 @@
 //! or gets a position, and keeps it until its commit is visible. We note which transactions hold the lock at some
 //! moment. Once they have all ended, no more rows can appear up to that moment, and we call the moment *settled*.
 
-use crate::pending::sql::bounds::PREPARED;
+use crate::pending::sql::PREPARED;
 
 /// A point in the pending table's history: a time in microseconds since the Unix epoch, and a message position
 /// (sequence number) that was assigned before that time.

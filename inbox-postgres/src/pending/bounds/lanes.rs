@@ -10,7 +10,7 @@ use foldhash::HashMap;
 use inbox_core::LaneQuota;
 
 /// The maximum number of named lanes with a bound. Each costs every survey an index lookup.
-const MAX_LANES: usize = 512;
+pub(super) const MAX_LANES: usize = 512;
 
 /// A lane loses its bound once no dequeue has listed it for this long.
 const EXPIRY: Duration = Duration::from_mins(1);

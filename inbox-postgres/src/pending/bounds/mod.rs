@@ -13,7 +13,7 @@
 //! position bound also stops at its key's dead letters, because an operator can requeue them.
 //!
 //! A time bound can move past a message that is queued behind another one with its ordering key. When the message's
-//! turn comes, we raise its due time above the bound (see `sql::take`). If that doesn't happen, or if the clock goes
+//! turn comes, we raise its due time above the bound (see `sql/ordering.sql`). If that doesn't happen, or if the clock goes
 //! backward, a message can end up below the bound. An occasional scan from the start of the index finds such messages.
 //! They run late, but never out of order.
 //!
@@ -26,6 +26,7 @@ mod cooldown;
 mod horizon;
 mod keys;
 mod lanes;
+mod listing;
 mod old_snapshot;
 mod survey;
 mod writers;
@@ -40,6 +41,7 @@ use parking_lot::Mutex;
 pub(crate) use self::cooldown::Cooldown;
 use self::keys::HotKeys;
 use self::lanes::ListedLanes;
+use self::listing::ListingBounds;
 use self::survey::Survey;
 use super::PendingTable;
 use super::count::CountStart;
@@ -83,6 +85,8 @@ pub(crate) struct Bounds {
     /// Whether a named lane recently had waiting messages. Dequeues don't check that themselves while they have bounds,
     /// because the search would scan the deleted rows of drained lanes.
     pub(crate) has_named_lanes: bool,
+    /// The bounds for listing the named lanes. `None` if too many of those have waiting messages.
+    pub(crate) listing: Option<Arc<ListingBounds>>,
     /// No transaction that is still open has written a message before this time.
     pub(crate) settled: i64,
     pub(crate) timeline: String,
@@ -96,15 +100,9 @@ impl Bounds {
 }
 
 impl Query<'_> {
-    /// Binds the next argument: [`Bounds::running`].
-    pub(crate) fn bind_running(self, bounds: Option<&Bounds>) -> Self {
-        self.bind(bounds.map(|bounds| bounds.running))
-    }
-
-    /// Binds the next two arguments: [`Bounds::running`] and [`Bounds::positions`].
-    pub(crate) fn bind_bounds(self, bounds: Option<&Bounds>) -> Self {
-        self.bind_running(bounds)
-            .bind(bounds.and_then(|bounds| bounds.positions.clone()))
+    pub(crate) fn set_floors(self, bounds: Option<&Bounds>) -> Self {
+        self.set("lease_floor", bounds.map(|bounds| bounds.running))
+            .set("key_floors", bounds.and_then(|bounds| bounds.positions.clone()))
     }
 }
 

@@ -7,7 +7,7 @@
 use std::time::Instant;
 
 use super::SURVEY_INTERVAL;
-use crate::pending::sql::bounds::RECENT_TRANSACTIONS;
+use crate::pending::sql::RECENT_TRANSACTIONS;
 
 /// We consider vacuum unblocked once this many consecutive checks have found no old snapshot. Waiting for several
 /// checks lets us keep the scan bounds if another long query starts soon after the last.

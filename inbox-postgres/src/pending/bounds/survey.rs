@@ -8,12 +8,13 @@ use parking_lot::Mutex;
 
 use super::cooldown::Cooldown;
 use super::keys::HotKeys;
+use super::listing::LaneSurvey;
 use super::old_snapshot::OldSnapshotDetector;
 use super::writers::{SearchTotals, Writers};
 use super::{Bounds, State};
 use crate::driver::{Pool, Row};
 use crate::pending::PendingTable;
-use crate::pending::sql::bounds::{server_row, times_row};
+use crate::pending::sql::rows::{server_row, times_row};
 use crate::transaction::PostgresTx;
 
 /// The minimum interval between the slow scans that start at the beginning of the index, to find any messages below the
@@ -31,8 +32,7 @@ pub(super) struct Survey {
     old_snapshot: OldSnapshotDetector,
     writers: Writers,
     cooldown: Cooldown,
-    /// Delays the next search for named lanes, which has to scan the deleted rows of drained lanes.
-    lanes_cooldown: Cooldown,
+    lanes: LaneSurvey,
 }
 
 impl Survey {
@@ -53,12 +53,10 @@ impl Survey {
         let Some((mut bounds, is_first)) = found else {
             return tx.rollback().await.map(|()| None);
         };
-        if is_first || self.lanes_cooldown.is_over() {
-            let began = Instant::now();
-            let last_lane = table.group_query(&table.sql.lanes.last, group).bind(1);
-            bounds.has_named_lanes = !tx.rows(last_lane).await?.is_empty();
-            self.lanes_cooldown = Cooldown::after(began.elapsed(), Duration::ZERO);
+        if is_first {
+            self.lanes = LaneSurvey::default();
         }
+        self.lanes.run(table, &mut tx, group, &mut bounds).await?;
         tx.rollback().await?;
         if is_first {
             tracing::debug!(%group, "a long transaction keeps deleted messages in the table; takes skip them");
@@ -114,7 +112,7 @@ impl Survey {
         state: &Mutex<State>,
     ) -> Result<Option<(Bounds, bool)>> {
         let sql = &table.sql.bounds;
-        let mut server = tx.row(table.db.query(&sql.server)).await?;
+        let mut server = tx.row(table.db.query(&sql.server.sql)).await?;
         self.note_server(&mut server, state)?;
         if !self.old_snapshot.exists() {
             return Ok(None);
@@ -141,23 +139,26 @@ impl Survey {
         if !keys.is_empty() && settled.position.is_some() && server.take(server_row::HAS_RUNNING_INDEX)? {
             let query = table
                 .group_query(&sql.positions, group)
-                .bind(earlier.as_ref().and_then(|earlier| earlier.positions.clone()))
-                .bind(self.timeline.clone())
-                .bind(keys)
-                .bind(settled.position);
+                .set_floors(earlier.as_deref())
+                .set("timeline", self.timeline.clone())
+                .set("keys", keys)
+                .set("settled", settled.position);
             positions = tx.value(query).await?;
         }
-        let query = table.group_query(&sql.times, group);
-        let query = query
-            .bind_lanes(&lanes, earlier.as_deref())
-            .bind_running(earlier.as_deref());
-        let mut row = tx.row(query.bind(positions.clone()).bind(settled.time)).await?;
+        let query = table
+            .group_query(&sql.times, group)
+            .set_lanes(&lanes, earlier.as_deref())
+            .set("lease_floor", earlier.as_ref().map(|earlier| earlier.running))
+            .set("key_floors", positions.clone())
+            .set("settled", settled.time);
+        let mut row = tx.row(query).await?;
         let bounds = Bounds {
             waiting: bounds_by_lane(lanes, &mut row)?,
             running: row.take(times_row::RUNNING)?,
             positions,
             has_keys,
             has_named_lanes: earlier.as_ref().is_some_and(|earlier| earlier.has_named_lanes),
+            listing: earlier.as_ref().and_then(|earlier| earlier.listing.clone()),
             settled: settled.time,
             timeline: self.timeline.clone(),
         };
@@ -190,9 +191,12 @@ async fn search_from_the_start<P: Pool>(
         .keys()
         .map(|lane| LaneQuota::new(lane, u32::MAX))
         .collect();
-    let query = table.group_query(&table.sql.bounds.times, group);
-    let query = query.bind_lanes(&lanes, None).bind_running(None);
-    let query = query.bind(bounds.positions.clone()).bind(bounds.settled);
+    let query = table
+        .group_query(&table.sql.bounds.times, group)
+        .set_lanes(&lanes, None)
+        .set("lease_floor", None::<i64>)
+        .set("key_floors", bounds.positions.clone())
+        .set("settled", bounds.settled);
     let mut row = tx.row(query).await?;
     bounds.waiting = bounds_by_lane(lanes, &mut row)?;
     bounds.running = row.take(times_row::RUNNING)?;

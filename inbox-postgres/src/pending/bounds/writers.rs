@@ -15,7 +15,7 @@ use super::SEARCHES_PER_SURVEY;
 use super::horizon::{Horizon, Moment};
 use crate::driver::Pool;
 use crate::pending::PendingTable;
-use crate::pending::sql::bounds::writers_row;
+use crate::pending::sql::rows::writers_row;
 use crate::transaction::PostgresTx;
 
 /// Advancing the scan bounds requires an expensive poll of `pg_locks`. We wait until the group has this many new index
@@ -67,7 +67,9 @@ impl Writers {
             return Ok(settled);
         }
 
-        let query = table.group_query(&table.sql.bounds.writers, group).bind(self.polled_at);
+        let query = table
+            .group_query(&table.sql.bounds.writers, group)
+            .set("since", self.polled_at);
         let mut row = tx.row(query).await?;
         let now = Moment {
             time: row.take(writers_row::NOW)?,
@@ -93,16 +95,16 @@ async fn has_grown_since<P: Pool>(
     time: i64,
 ) -> Result<bool> {
     let sql = &table.sql.bounds;
-    let before: Option<i64> = tx.value(table.db.query(&sql.entries_read)).await?;
+    let before: Option<i64> = tx.value(table.db.query(&sql.entries_read.sql)).await?;
     let Some(before) = before else {
         return Ok(true);
     };
     let search = table
         .group_query(&sql.scan_entries, group)
-        .bind_lanes(lanes, None)
-        .bind(time)
-        .bind(MIN_NEW_ENTRIES);
+        .set_lanes(lanes, None)
+        .set("since", time)
+        .set("limit", MIN_NEW_ENTRIES);
     tx.rows(search).await?;
-    let after: Option<i64> = tx.value(table.db.query(&sql.entries_read)).await?;
+    let after: Option<i64> = tx.value(table.db.query(&sql.entries_read.sql)).await?;
     Ok(after.is_none_or(|after| after - before >= MIN_NEW_ENTRIES))
 }

@@ -61,14 +61,18 @@ impl<P: Pool> Maintenance<'_, P> {
         let mut health = Health::new();
         Self::check_citus_settings(tx, &mut health).await?;
         if !health.findings().is_empty() {
-            tracing::warn!(
-                code = "citus_set_propagation",
-                help = "Run `ALTER ROLE name SET citus.propagate_set_commands = 'none'` for the service's database \
-                        role, and restart the service. Failed transactions roll back; check `inbox pending list` for \
-                        dead letters to retry.",
-                "`citus.propagate_set_commands` is `local`, which can make the inbox's transactions fail"
-            );
+            log_set_propagation();
         }
         Ok(())
     }
+}
+
+fn log_set_propagation() {
+    tracing::warn!(
+        code = "citus_set_propagation",
+        help = "Run `ALTER ROLE name SET citus.propagate_set_commands = 'none'` for the service's database \
+                role, and restart the service. Failed transactions roll back; check `inbox pending list` for \
+                dead letters to retry.",
+        "`citus.propagate_set_commands` is `local`, which can make the inbox's transactions fail"
+    );
 }

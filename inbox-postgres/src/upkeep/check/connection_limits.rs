@@ -65,17 +65,22 @@ impl<P: Pool> Maintenance<'_, P> {
             return;
         }
         let mut health = Health::new();
-        // Ignore a failure, because consumers don't need access to these catalogs.
-        if let Err(error) = self.check_connection_limits(tx, &mut health).await {
-            tracing::debug!(%error, "cannot read the limits of connections");
-        }
-        for finding in health.findings() {
-            tracing::warn!(
-                code = "postgres_connection_limit",
-                reason = %finding.problem,
-                help = format!("`reason` has the numbers. To fix this, {}.", finding.remedy),
-                "a PostgreSQL `CONNECTION LIMIT` is too low or used up, so handlers may stall waiting for a connection"
-            );
-        }
+        let checked = self.check_connection_limits(tx, &mut health).await;
+        log_findings(checked, &health);
+    }
+}
+
+fn log_findings(checked: Result<()>, health: &Health) {
+    // Ignore a failure, because consumers don't need access to these catalogs.
+    if let Err(error) = checked {
+        tracing::debug!(%error, "cannot read the limits of connections");
+    }
+    for finding in health.findings() {
+        tracing::warn!(
+            code = "postgres_connection_limit",
+            reason = %finding.problem,
+            help = format!("`reason` has the numbers. To fix this, {}.", finding.remedy),
+            "a PostgreSQL `CONNECTION LIMIT` is too low or used up, so handlers may stall waiting for a connection"
+        );
     }
 }

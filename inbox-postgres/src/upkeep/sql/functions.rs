@@ -9,7 +9,7 @@ use std::fmt::Write as _;
 use inbox_core::MessageId;
 
 use super::setup::{Step, block};
-use crate::pending::sql::messages::{REPLACE, UNLESS_LEASED};
+use crate::pending::sql::Loader;
 use crate::schema::catalog::schema_of;
 use crate::schema::{Names, literal, regclass};
 
@@ -51,8 +51,7 @@ pub(crate) fn install_functions(names: &Names) -> Step {
             statements += &supersede(&name, payload, &names.bare_sibling(&format!("{suffix}_v1")));
         }
     }
-    // A program that knows only version 1 reinstalls its functions unless it finds its own comment on `message_id`.
-    // Calls without a priority would then be ambiguous.
+    // Release 0.2.0 reinstalls the functions unless it finds both comments, which needs the privileges of their owner.
     let comments = [
         (format!("{message_id} || '(text)'"), 1),
         (
@@ -73,7 +72,6 @@ pub(crate) fn install_functions(names: &Names) -> Step {
     }
     Step {
         name: "installing the SQL functions",
-        waits_for_handlers: false,
         is_needed: format!(
             "{} IS NOT NULL AND ({})",
             regclass(&names.pending),
@@ -85,9 +83,8 @@ pub(crate) fn install_functions(names: &Names) -> Step {
 }
 
 /// Returns PL/pgSQL that copies the owner, privileges, `SECURITY DEFINER` and `SET` options of a version 1 function to
-/// its successor, if that old function exists. Both have the same `name`, so we then rename the old one to `retired`.
-///
-/// Dropping it instead would make running calls fail, and is impossible if a view depends on it.
+/// its successor, if that old function exists. A call without a priority would match both, so we then rename the old
+/// one to `retired`. Dropping it is impossible if one of the application's views or functions depends on it.
 ///
 /// A setting that lists identifiers needs one literal for each, or the server would read the list as a single name.
 fn supersede(name: &str, payload: &str, retired: &str) -> String {
@@ -167,13 +164,14 @@ END
     )
 }
 
-/// The PL/pgSQL equivalent of the statements in `pending::sql::enqueue`. It inserts a record of the message id, and
+/// The PL/pgSQL equivalent of the statements in `pending/sql/insert.sql`. It inserts a record of the message id, and
 /// then the message. An error rolls back both.
 ///
 /// If the record already exists, the message is a duplicate. A failover could still lose that record if it hasn't
 /// reached the synchronous standbys, so the function locks it. The row lock is written to the WAL, which makes the
 /// caller's commit wait for the standbys.
 fn enqueue_body() -> String {
+    let or_replace = Loader::fragment("or_replace_unless_leased", "");
     format!(
         "
 #variable_conflict use_column
@@ -210,8 +208,7 @@ BEGIN
                 available_at, ordering_key, lane, is_enqueued)
             VALUES (the_group, the_id, 'waiting', 0, 0, $2, $3, the_headers, $4,
                 clock_timestamp() + coalesce($7, interval '0'), the_key, coalesce(nullif($8, 'normal'), ''), true)
-            {REPLACE}
-            {UNLESS_LEASED};
+            {or_replace};
             IF FOUND THEN
                 RETURN true;
             END IF;

@@ -1,7 +1,15 @@
 //! The indexes that this version needs on the pending table, and how to recognize them in the catalog.
 
-use crate::pending::sql::fragments::{IS_QUEUED, IS_RUNNING, POSIX, is_visible};
 use crate::schema::{Names, literal, regclass};
+
+// The queue's statements repeat these exactly, and `pending/sql/fragments.sql` says why they have this form.
+const POSIX: &str = "COLLATE \"POSIX\"";
+const IS_QUEUED: &str = "state NOT IN ('dead', 'discarded', 'leased')";
+const IS_RUNNING: &str = "(state = 'running') IS TRUE";
+
+fn is_visible(state: &str) -> String {
+    format!("state {POSIX} = '{state}' AND NOT is_behind")
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Index {

@@ -40,7 +40,6 @@ impl PositionsSql {
             // and so on.
             repair: Step {
                 name: "restoring the order of pending messages",
-                waits_for_handlers: false,
                 is_needed: "true".into(),
                 chunk: None,
                 statements: format!(

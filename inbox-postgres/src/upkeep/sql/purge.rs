@@ -2,7 +2,7 @@
 //! (the maximum number of rows to delete). Minutes are counted from the Unix epoch.
 
 use crate::connection::columns;
-use crate::pending::sql::fragments::{by_id, has_id};
+use crate::pending::sql::Loader;
 use crate::schema::{Names, regclass};
 
 /// The indexed expression of the purge index: `processed_at`, truncated to the minute.
@@ -94,11 +94,14 @@ impl PurgeSql {
             // gone. The `leased` rows are expired leases of messages that the broker never redelivered.
             pending: format!(
                 "DELETE FROM {pending} p USING {} RETURNING event_id",
-                by_id(&format!(
-                    "SELECT event_id FROM {pending}
+                Loader::fragment(
+                    "by_id",
+                    &format!(
+                        "SELECT event_id FROM {pending}
                      WHERE consumer_group = $1 AND state IN ('discarded', 'leased') AND available_at < {CUTOFF}
                      ORDER BY state LIMIT $3 FOR UPDATE SKIP LOCKED"
-                )),
+                    )
+                ),
             ),
             // With NOT IN instead of NOT EXISTS, a purge would take minutes if the pending messages do not fit into
             // `work_mem`.
@@ -165,7 +168,7 @@ impl PurgeSql {
 fn has_no_pending(pending: &str) -> String {
     format!(
         "(SELECT true FROM {pending} p WHERE {}) IS NULL",
-        has_id("record.event_id")
+        Loader::fragment("has_id", "record.event_id")
     )
 }
 

@@ -4,7 +4,6 @@
 //! `setup` and the `setup_sql` script can therefore be interrupted, repeated, and run concurrently.
 
 use std::fmt::Write as _;
-use std::time::Duration;
 
 use inbox_core::SchemaVersion;
 
@@ -16,10 +15,6 @@ use crate::schema::{Names, literal, regclass};
 
 /// The key of the advisory lock that each step takes: "inbox" in ASCII.
 pub(crate) const SETUP_LOCK: i64 = 0x69_6e62_6f78;
-
-/// The longest lock timeout of a step that waits for running handlers. It is close to the default handler timeout, but
-/// below the minute for which a concurrent setup waits for the advisory lock.
-pub(crate) const HANDLER_WAIT: Duration = Duration::from_secs(50);
 
 #[derive(Debug)]
 pub(crate) struct SetupSql {
@@ -36,9 +31,6 @@ pub(crate) struct SetupSql {
 pub(crate) struct Step {
     /// What the step does, as `setup` reports it.
     pub(crate) name: &'static str,
-    /// Whether the step locks a table that old consumers are still using. Their transactions can overlap without a gap,
-    /// so the step only gets its lock by staying in the lock queue until the running handlers finish.
-    pub(crate) waits_for_handlers: bool,
     /// A SQL condition that holds if the step has to run.
     pub(crate) is_needed: String,
     /// A query that does part of the work without locking a table, and returns the number of rows that it handled.
@@ -82,16 +74,11 @@ impl SetupSql {
 
 impl Step {
     pub(crate) fn for_script(&self) -> String {
-        let seconds = if self.waits_for_handlers {
-            HANDLER_WAIT.as_secs()
-        } else {
-            2
-        };
         // The dummy read of `pg_class` refreshes the session's catalog cache, so that it sees objects created while it
         // waited for the lock.
         let block = block(&format!(
             "SET LOCAL lock_timeout = '1min';\nPERFORM pg_advisory_xact_lock({SETUP_LOCK});\n\
-             PERFORM FROM pg_class LIMIT 0;\nSET LOCAL lock_timeout = '{seconds}s';\n\
+             PERFORM FROM pg_class LIMIT 0;\nSET LOCAL lock_timeout = '2s';\n\
              IF {} THEN\n{}\nEND IF;",
             self.is_needed, self.statements
         ));
@@ -118,7 +105,6 @@ fn save_version(table: &str) -> String {
 fn create_schema(schema: &str) -> Step {
     Step {
         name: "creating the schema",
-        waits_for_handlers: false,
         is_needed: format!("to_regnamespace({}) IS NULL", literal(schema)),
         chunk: None,
         statements: format!("CREATE SCHEMA IF NOT EXISTS {schema};"),
@@ -147,7 +133,6 @@ fn create_records(names: &Names, partitions: u16) -> Step {
     }
     Step {
         name: "creating the table of records",
-        waits_for_handlers: false,
         is_needed: format!("{} IS NULL", regclass(table)),
         chunk: None,
         statements: format!(
@@ -180,7 +165,6 @@ fn create_pending(names: &Names) -> Step {
     let pending = &names.pending;
     Step {
         name: "creating the table of pending messages",
-        waits_for_handlers: false,
         is_needed: format!("{} IS NULL", regclass(pending)),
         chunk: None,
         statements: format!(
@@ -242,7 +226,6 @@ fn create_checkpoints(names: &Names) -> Step {
     );
     Step {
         name: "creating the table of checkpoints",
-        waits_for_handlers: false,
         is_needed: format!("NOT {}", has_checkpoints(names)),
         chunk: None,
         statements: block(&format!(
@@ -260,7 +243,6 @@ fn due_time_indexes(names: &Names) -> String {
 fn index_running(names: &Names) -> Step {
     Step {
         name: "indexing running messages",
-        waits_for_handlers: false,
         is_needed: format!("NOT {}", has_running_index(names)),
         chunk: None,
         statements: Index::Running.create(names),
@@ -277,7 +259,6 @@ fn add_hint(names: &Names) -> Step {
     let pending = &names.pending;
     Step {
         name: "indexing pending messages",
-        waits_for_handlers: false,
         is_needed: format!("NOT {}", has_hint(names)),
         chunk: None,
         statements: format!(
@@ -286,31 +267,17 @@ ALTER TABLE {pending} ADD COLUMN is_behind boolean NOT NULL DEFAULT false;
 {queued_index}
 UPDATE {pending}
     SET ordering_key = left(ordering_key, 100) || '#' || encode(sha256(convert_to(ordering_key, 'UTF8')), 'hex')
-    WHERE octet_length(ordering_key) > 2000;
-{save_version}",
+    WHERE octet_length(ordering_key) > 2000;",
             queued_index = Index::Queued.create(names),
-            save_version = save_version(pending),
         ),
     }
 }
 
 /// Migrates the pending table from schema version 3. It rewrites no row, because the new columns have constant defaults.
-///
-/// Programs of that version may still be running. They can go on claiming and enqueuing, but must not dequeue, because
-/// they would ignore lanes and leave stale notes. A newer version in the table's comment would make them stop with a
-/// schema error, and so would a violated constraint. We therefore leave the comment alone, and add a trigger whose error
-/// they treat as an outage.
-///
-/// - Only an old dequeue both counts an attempt and issues a new lease on a waiting or running message.
-/// - Today's dequeue doesn't assign `attempts`, so the server doesn't evaluate the condition for it. A `BEFORE` trigger
-///   would still lock each row again.
-/// - The condition itself raises the error, by reading an unknown setting. The trigger's function never runs, and is a
-///   built-in one so that a dump of only the tables can be restored.
 fn add_lanes(names: &Names) -> Step {
     let pending = &names.pending;
     Step {
         name: "adding lanes",
-        waits_for_handlers: true,
         is_needed: format!("NOT {}", has_lanes(names)),
         chunk: None,
         statements: format!(
@@ -318,11 +285,8 @@ fn add_lanes(names: &Names) -> Step {
 ALTER TABLE {pending} ADD COLUMN is_enqueued boolean NOT NULL DEFAULT false,
     ADD COLUMN lane text COLLATE \"C\" NOT NULL DEFAULT '', ADD COLUMN notes text NOT NULL DEFAULT '';
 {drop_old_indexes}{due_time_indexes}
-CREATE TRIGGER lock_out_old_consumers AFTER UPDATE OF attempts ON {pending} FOR EACH ROW
-    WHEN (CASE WHEN OLD.state IN ('waiting', 'running') AND NEW.state = 'running'
-            AND NEW.attempts = OLD.attempts + 1 AND NEW.token > OLD.token
-        THEN current_setting('inbox: the tables have schema version 4; upgrade this program to process messages') = '' END)
-    EXECUTE FUNCTION suppress_redundant_updates_trigger();",
+{save_version}",
+            save_version = save_version(pending),
             drop_old_indexes = block(&drop_old_indexes(names)),
             due_time_indexes = due_time_indexes(names),
         ),
@@ -338,7 +302,6 @@ fn add_answers(names: &Names) -> Step {
     let table = &names.table;
     Step {
         name: "adding the column for answers",
-        waits_for_handlers: false,
         is_needed: has_old_records(names),
         chunk: None,
         statements: format!(
@@ -405,7 +368,6 @@ WHERE p.state = 'leased'"
     let all = delete_and_claim("");
     Step {
         name: "moving dead letters",
-        waits_for_handlers: false,
         is_needed: format!("{} IS NOT NULL", regclass(&dead_letters)),
         chunk: Some(format!("{some}, parked AS ({park}) SELECT count(*) FROM letters")),
         statements: format!("LOCK TABLE {dead_letters};\n{all}\n{park};\nDROP TABLE {dead_letters};"),

@@ -1,5 +1,7 @@
 //! Each lane has its own scan bound.
 
+use std::time::{Duration, Instant};
+
 use inbox_core::{Lease, Pending, Priority, Transactions};
 use inbox_test_support::eventually;
 
@@ -67,4 +69,57 @@ async fn named_lanes_are_reported_within_bounds() {
     );
     assert_eq!(backup.drain(&["high"]).await, ["urgent"]);
     eventually("the lane is gone", async || !has_named_lanes().await).await;
+}
+
+#[tokio::test]
+async fn listing_skips_the_rows_of_drained_lanes_and_misses_no_lane() {
+    const BUFFERS: &str = "SELECT heap_blks_hit + heap_blks_read + idx_blks_hit + idx_blks_read
+                           FROM pg_statio_user_tables WHERE relid = 'inbox_pending'::regclass";
+    const FINISHED: usize = 10_000;
+    let backup = Backup::begin(1).await;
+    let (database, inbox) = (&backup.database, &backup.inbox);
+    let lanes = async |before, limit| inbox.store().lanes(inbox.group(), before, limit).await.unwrap();
+    // Nobody dequeues these two lanes, which are older than the finished jobs and sort between them.
+    fill(database, 1, "'tenant 30 closed'", "NULL").await;
+    fill(database, 1, "'tenant 70 closed'", "NULL").await;
+    fill(database, FINISHED, "'tenant ' || n % 100", "NULL").await;
+    database
+        .run("DELETE FROM inbox_pending WHERE lane NOT LIKE '%closed'")
+        .await;
+
+    // What an idle consumer does.
+    let poll = async || {
+        let before = database.statistic(BUFFERS).await;
+        assert_eq!(lanes(None, 64).await, ["tenant 70 closed", "tenant 30 closed"]);
+        assert!(take(inbox, 1, &[""], 1).await.has_named_lanes);
+        usize::try_from(database.statistic(BUFFERS).await - before).unwrap()
+    };
+    let at_first = poll().await;
+    if backup.can_tell_costs().await {
+        assert!(at_first >= FINISHED, "{at_first}");
+        eventually("listings skip the deleted rows", async || poll().await < FINISHED / 20).await;
+        // Surveys list the lanes too, and one is due at least every 1.1 s.
+        let began = Instant::now();
+        while began.elapsed() < Duration::from_millis(1_500) {
+            let cost = poll().await;
+            assert!(cost < FINISHED / 10, "{cost}");
+        }
+    }
+
+    for lane in ["tenant 99", "tenant 50", "tenant 0"] {
+        fill(database, 1, &format!("'{lane}'"), "NULL").await;
+    }
+    let all = [
+        "tenant 99",
+        "tenant 70 closed",
+        "tenant 50",
+        "tenant 30 closed",
+        "tenant 0",
+    ];
+    assert_eq!(lanes(None, 64).await, all);
+    assert_eq!(lanes(None, 2).await, all[..2]);
+    assert_eq!(lanes(Some(all[1]), 2).await, all[2..4]);
+    assert_eq!(lanes(None, 0).await, [""; 0]);
+    assert_eq!(backup.drain(&all[1..3]).await.len(), 2);
+    assert_eq!(lanes(None, 3).await, [all[0], all[3], all[4]]);
 }

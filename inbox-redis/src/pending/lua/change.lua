@@ -5,10 +5,7 @@ local new_state, changed = ARGV[4], {}
 local function change(id, state, token, to, due, notes)
   if state_of(get(id, 'state')) ~= state or token ~= '' and get(id, 'token') ~= token then return 0 end
   if new_state == 'waiting' then call('HSET', hash(id), 'attempts', 0) end
-  if notes ~= '' then
-    call('HSET', hash(id), 'notes', notes)
-    lock_out()
-  end
+  if notes ~= '' then call('HSET', hash(id), 'notes', notes) end
   move(id, to, to == 'waiting' and retry_time(id, due) or now)
   for _, name in ipairs({hash(id), key(id)}) do
     if new_state == 'discarded' and retention then call('PEXPIRE', name, retention) else call('PERSIST', name) end

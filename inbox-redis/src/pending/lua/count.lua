@@ -1,6 +1,6 @@
 -- Arguments: states. Returns for each the number of messages, and when the oldest was parked.
 remove_expired()
--- Schema version 3 leaves an entry here if it cancels a message in a named lane.
+-- The oldest entry may have no message, if version 0.1 canceled one in a named lane.
 range('created-waiting', 0, '+inf', 1)
 local counts = {}
 for i = 4, #ARGV do

@@ -1,5 +1,5 @@
 -- Arguments: the upper bound, as `ZRANGE BYLEX` takes it, and the limit. Returns names in descending order.
--- Schema version 3 leaves a lane's name behind if it cancels the lane's last message.
+-- A name may have no lane, if version 0.1 canceled the lane's last message.
 while true do
   local lanes, removed = call('ZRANGE', key('lanes'), ARGV[4], '-', 'BYLEX', 'REV', 'LIMIT', 0, ARGV[5]), 0
   for _, lane in ipairs(lanes) do

@@ -62,7 +62,7 @@ end
 
 -- Returns at most `count` due messages of a sorted set whose key is free. Reads `extra` more, to get past the others.
 local function due_heads(name, count, extra)
-  -- The lockout entry has the time 0.
+  -- Release 0.2.0 leaves an entry `lockout` with the time 0 in `running`, which is no message.
   local heads, found = {}, range(name, '(0', now, count + extra)
   for _, id in ipairs(found) do
     local ordering_key, lane = unpack(call('HMGET', hash(id), 'ordering_key', 'lane'))

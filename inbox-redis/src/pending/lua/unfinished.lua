@@ -4,7 +4,6 @@
 local function make_unfinished(id, failure, effects_note)
   local notes = (get(id, 'notes') or '') .. effects_note
   call('HSET', hash(id), 'error', failure, 'notes', notes, 'unfinished', get(id, 'token'))
-  lock_out()
   move(id, 'blocking')
 end
 

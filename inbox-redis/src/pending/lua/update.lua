@@ -13,7 +13,7 @@ local function update(id, token, after, first, last)
   local state, delay = leased(id, token), tonumber(after)
   -- The holder of the lease may still decide how an unfinished message treats its ordering key.
   if not state and (delay or after == 'keep' or not is_unfinished(id, token)) then return 0 end
-  if first < last then set_fields(id, first, last) end
+  if first < last then call('HSET', hash(id), unpack(ARGV, first, last)) end
   if not state then keep_effects_note(id) end
   if after == 'keep' then return 1 end
   call('HSET', hash(id), 'token', next_token(id))

@@ -111,26 +111,10 @@ local function range(name, from, to, limit)
   return ids
 end
 
--- The id of the entry that stops the dequeue of schema version 3. See `pending/mod.rs`.
-local LOCKOUT = 'lockout'
-local function lock_out()
-  if call('SET', hash(LOCKOUT), '', 'NX') then call('ZADD', key('running'), 0, LOCKOUT) end
-end
-
--- Writes the fields and values in a range of arguments.
-local function set_fields(id, first, last)
-  call('HSET', hash(id), unpack(ARGV, first, last))
-  for i = first, last, 2 do
-    if (ARGV[i] == 'lane' or ARGV[i] == 'notes') and ARGV[i + 1] ~= '' then lock_out() end
-  end
-end
-
 -- Removes a message from the set of all messages. If it was the last one, also removes the group from the set of groups.
 local function unlist(id)
   call('ZREM', key('created'), id)
-  if call('EXISTS', key('created')) == 1 then return end
-  call('SREM', prefix .. ':groups', group)
-  if call('DEL', hash(LOCKOUT)) == 1 then call('ZREM', key('running'), LOCKOUT) end
+  if call('EXISTS', key('created')) == 0 then call('SREM', prefix .. ':groups', group) end
 end
 
 -- Removes discarded messages whose hash has expired from the sorted sets. Without a retention, another process may
@@ -220,7 +204,7 @@ local function park(first, start)
   local last = first + 3 + 2 * fields
   call('DEL', key('answer:' .. id))
   if get(id, 'state') then move(id) end
-  set_fields(id, first + 4, last)
+  call('HSET', hash(id), unpack(ARGV, first + 4, last))
   move(id, state, start + delay)
   call('PERSIST', key(id))
   clear_unfinished(id)

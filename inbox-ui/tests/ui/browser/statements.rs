@@ -40,8 +40,8 @@ async fn home_page_is_not_green_while_work_is_stopped() {
         held_until,
         ..LimitRow::default()
     };
-    let limits = state.limits().await.unwrap();
-    assert!(state.set_limit(&limits, "7", Some(&hold)).await.unwrap());
+    let limits = state.read::<LimitRow>().await.unwrap();
+    assert!(state.write(&limits.with_key("7"), Some(&hold)).await.unwrap());
     assert_stopped("Held back").await;
 
     click(&client, "a", "billing").await;

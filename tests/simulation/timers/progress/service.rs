@@ -152,6 +152,7 @@ impl Service {
         let consumer = Consumer::from_store(link.connect().remove(0))
             .attempts(self.setting.attempts_of_others)
             .concurrency(WORKERS)
+            .seed(pick(&[0, 1, 2, 3]))
             .dead_letters_release_keys()
             .batch(pick(&[1, 4]))
             .until(stop.clone().cancelled_owned());

@@ -8,6 +8,7 @@ use inbox_core::Checkpoint;
 use inbox_core::operators::Sharding;
 use tokio::time::{Instant, timeout};
 
+use super::opened::Opened;
 use super::update::{ReadPermit, UpdateContext};
 use super::window_state::WindowState;
 use super::{NextUpdate, PartitionUpdater, UpdateOutcome};
@@ -141,12 +142,17 @@ impl<'s> PartitionUpdater<'_, 's> {
         // anchor that the checkpoint needs to recognize the log later.
         window.observe(&update.observation, &before, mem::take(&mut self.outcomes));
         ledger.follow_acks(&update.observation, &mut window, update.poll.kept_since().await?);
+        let tenure = &update.observation.progress.tenure;
+        let earlier = mem::replace(&mut self.opened, Opened::PossiblyIn(tenure.clone()));
         let is_written = self
             .write(update, &mut ledger, &before, update.poll.commit_ticket)
             .await?;
         if !is_written {
+            // Losing to another instance of a shared partition does not undo our earlier write.
+            self.opened = earlier;
             return Ok(UpdateOutcome::WriteConflict(None));
         }
+        self.opened = Opened::In(tenure.clone());
         self.has_had_checkpoint = true;
         self.failed_over_window = None;
         self.found_open_written_at = None;

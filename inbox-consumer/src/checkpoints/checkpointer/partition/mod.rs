@@ -2,6 +2,7 @@
 //! the result.
 
 mod begin;
+mod opened;
 mod reread;
 mod update;
 mod window_state;
@@ -14,8 +15,10 @@ use std::time::{Duration, SystemTime};
 use inbox_core::Checkpoint;
 use inbox_core::for_consumers::heartbeat;
 use inbox_core::operators::Sharding;
+use inbox_core::store::internal::LogThrottle;
 use tokio::time::Instant;
 
+use self::opened::Opened;
 pub(super) use self::update::Urgency;
 use self::update::{ReadPermit, UpdateContext};
 use self::window_state::WindowState;
@@ -30,7 +33,6 @@ use crate::checkpoints::poll::ShardPoll;
 use crate::checkpoints::scan::{GapCheck, GapScan, Survey};
 use crate::checkpoints::servers::{Failure, LogReader};
 use crate::engine::acks::outcomes::DeliveryOutcome;
-use crate::engine::outage::LogThrottle;
 
 /// The minimum time between two warnings about acked messages that have no record. A long [survey](Survey) can find
 /// some on every poll. The first warning is the most useful, because it has the lowest position.
@@ -86,6 +88,7 @@ pub(super) struct PartitionUpdater<'c, 's> {
     /// Contains the checkpoint's `written_at`, so that we can tell later whether anyone has written it since. Cleared
     /// once we have written the checkpoint ourselves.
     found_open_written_at: Option<SystemTime>,
+    opened: Opened,
     /// The reports of possibly lost messages that we have logged since the last successful checkpoint write. A retry
     /// after a failed write produces the same reports, and must not log them twice.
     reported: Vec<Report>,
@@ -115,6 +118,7 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
             may_be_shared_and_closed: true,
             failed_over_window: None,
             found_open_written_at: None,
+            opened: Opened::Never,
             reported: Vec::new(),
             unprocessed_warnings: LogThrottle::default(),
         }
@@ -192,6 +196,7 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
 
         if let Some(row) = stored {
             self.witness.observe(&update.observation, row);
+            self.opened.observe(row);
         }
         let sharding = ctx.shards.ready_sharding(ctx.shard, all, &self.name, self.sharding);
         self.sharding = sharding.or(self.sharding);
@@ -235,8 +240,10 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         let is_unprotected = self.has_unprotected_commits(stored, &update.observation);
         // The previous owner may have crashed and left the checkpoint open, which blocks purges of old records. We must
         // close the checkpoint even if we are already stopping. If `written_at` has changed, a later owner has written
-        // the checkpoint and will close it instead.
-        let is_orphaned = stored.is_some_and(|row| self.found_open_written_at == Some(row.written_at));
+        // the checkpoint and will close it instead, unless that write was ours.
+        let is_orphaned = stored.is_some_and(|row| {
+            self.found_open_written_at == Some(row.written_at) || self.opened.is_left_open(row, progress)
+        });
         // Another process may have noticed that the id source has changed. It cannot tell whether we still write
         // records under the old ids, so it stops rerunning messages that seem to have no record. Write the checkpoint
         // even if we are stopping, to tell that process that we have seen the change.

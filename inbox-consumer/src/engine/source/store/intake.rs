@@ -1,21 +1,19 @@
-//! [`Intake`]: turns a message dequeued from the store into a job, or into a move to another lane.
+//! [`Intake`]: turns a message dequeued from the store into a job.
 
 use std::time::Duration;
 
 use inbox_core::for_consumers::queue::{Notes, StartMark};
-use inbox_core::for_consumers::timers::Slot;
-use inbox_core::store::internal::cut_text;
-use inbox_core::uuid::Uuid;
+use inbox_core::store::internal::{LogThrottle, cut_text};
 use inbox_core::{Error, ErrorKind, PendingMessage, PendingState, Update};
 use tokio::time::Instant;
 
 use super::crashes::{Verdict, verdict};
 use super::skips::{Skip, Skips};
+use crate::engine::job::class::Tenant;
 use crate::engine::job::failure::FinalFailure;
-use crate::engine::job::log::WarningBudget;
-use crate::engine::job::{BatchLimit, Job, JobState, Origin, Task};
+use crate::engine::job::runs::is_recurring_run;
+use crate::engine::job::{BatchLimit, Job, JobState, Origin, Task, log};
 use crate::engine::options::{Sources, StepMode};
-use crate::engine::outage::LogThrottle;
 use crate::engine::parts::Parts;
 use crate::engine::source::sharding::shard_of;
 use crate::engine::worker::duplicates;
@@ -26,14 +24,18 @@ const TAKEOVER_LOG_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) struct Intake<'p> {
     parts: &'p Parts,
     skips: Skips,
-    late_id_warnings: WarningBudget,
+    late_id_warnings: LogThrottle,
     takeover_logs: LogThrottle,
 }
 
-pub(super) enum IntakeResult {
-    Run(Job),
-    /// The job belongs in another lane. It goes straight back to the store with this update, and needs no worker.
-    Move(Job, Update),
+pub(super) enum Prepared {
+    Job(Job),
+    /// We cannot run the job, so it goes straight back to the store with this update.
+    Skip {
+        job: Job,
+        update: Update,
+        is_overdue: bool,
+    },
 }
 
 impl<'p> Intake<'p> {
@@ -41,13 +43,12 @@ impl<'p> Intake<'p> {
         Self {
             parts,
             skips: Skips::default(),
-            late_id_warnings: WarningBudget::new(),
+            late_id_warnings: LogThrottle::new(log::WARNINGS_PER_INTERVAL),
             takeover_logs: LogThrottle::default(),
         }
     }
 
-    /// `is_full` is whether the dequeue returned as many messages as requested.
-    pub(super) fn receive(&mut self, shard: usize, mut pending: PendingMessage, is_full: bool) -> IntakeResult {
+    pub(super) fn prepare(&mut self, shard: usize, mut pending: PendingMessage) -> Prepared {
         let (parts, options) = (self.parts, &self.parts.options);
         let (attempts, mut notes) = (pending.message.attempt, pending.read_notes());
         pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some() && !is_recurring_run(&pending);
@@ -56,14 +57,21 @@ impl<'p> Intake<'p> {
         job.shard = shard;
         if job.pending.state == PendingState::Running {
             self.log_takeover(&job);
-            notes.mark = notes.mark.or(options.counts_crashes.then_some(StartMark::Watched));
+            // A relay runs no handler that could have caused the crash.
+            notes.mark = notes.mark.or((!options.is_relay()).then_some(StartMark::Watched));
         }
         if notes.mark.is_some() {
             self.keep_on_release(&job, attempts, &notes);
         }
 
         match self.skips.check(parts, &job, &notes) {
-            Some(Skip::Move(update)) => return IntakeResult::Move(job, update),
+            Some(Skip::Move { update, is_overdue }) => {
+                return Prepared::Skip {
+                    job,
+                    update,
+                    is_overdue,
+                };
+            }
             Some(Skip::Fail(error)) => job.task = Task::Fail(error),
             // The job may only move to its route's backlog, and must not look stranded there.
             None if notes.skipped_at.is_some() => {
@@ -73,39 +81,26 @@ impl<'p> Intake<'p> {
             }
             None => {}
         }
-        duplicates::find_late_id(parts, &mut job, &mut self.late_id_warnings);
-        job.policy = options.policy_for(job.message());
+        duplicates::find_late_id(parts, &mut job, &self.late_id_warnings);
+        job.set_policy(options.policy_for(job.message()));
+        let lane = job.pending.read_lane();
+        job.class.is_from_backlog =
+            job.class.route.is_some() && options.policies.route_of(&lane.owner) == job.class.route;
+        job.class.priority = lane.priority;
+        job.class.tenant = notes.tenant.as_deref().map_or(Tenant::NONE, Tenant::from_hash);
         if let Err(error) = self.check_shard(&job) {
             job.task = Task::Fail(error);
         }
         if !matches!(job.task, Task::Handle) {
-            return IntakeResult::Run(job);
+            return Prepared::Job(job);
         }
         let is_leased_step = options.step_for(job.policy.as_deref()) == StepMode::Leased;
         let verdict = verdict(notes.mark, attempts, job.retry(options.retry), is_leased_step);
-        if let Verdict::Run(..) = verdict {
-            // After a full dequeue, there may be a flood. We then move a job as soon as its limits have no room, to reach
-            // the other routes' jobs. A retry or a delayed job also moves, because it waited outside its tenant's lane.
-            let lacks_room = is_full && parts.backlogs.lacks_room_for(&job);
-            let lacks_tenant = is_full && notes.tenant.is_some() && job.pending.read_lane().tenant.is_empty();
-            parts.backlogs.receive(&mut job);
-            let is_throttled = !job.ticket.is_from_backlog && (lacks_room || parts.backlogs.is_ahead_of(&job));
-            // The record that shows a job to be a likely duplicate could be purged while the job waits, so a worker has
-            // to check that first.
-            if is_throttled && job.late_id.is_some() {
-                job.task = Task::JoinBacklog;
-                return IntakeResult::Run(job);
-            }
-            if is_throttled || lacks_tenant && parts.drain.is_none() {
-                let update = parts.move_to_own_lane(&job);
-                return IntakeResult::Move(job, update);
-            }
-        }
         if verdict != Verdict::Run(job.message().attempt, None) {
             self.keep_on_release(&job, attempts, &notes);
             self.apply_verdict(&mut job, verdict, attempts);
         }
-        IntakeResult::Run(job)
+        Prepared::Job(job)
     }
 
     /// Makes sure that the job gets these values if it goes back to the store unstarted. That undoes a recorded start,
@@ -184,15 +179,4 @@ impl<'p> Intake<'p> {
         }
         Ok(())
     }
-}
-
-/// Returns whether a pending message is a run of a schedule or of `Inbox::request_run`. The key of such runs only keeps
-/// them from overlapping, and one failed run must not stop all later ones.
-fn is_recurring_run(pending: &PendingMessage) -> bool {
-    let (Some(key), message) = (&pending.ordering_key, &pending.message) else {
-        return false;
-    };
-    // A requested run has the job's name as its key, and `NAME@UUID` as its id.
-    let is_requested = |(name, suffix)| name == key && Uuid::try_parse(suffix).is_ok() && message.due_at().is_some();
-    message.original_id.rsplit_once('@').is_some_and(is_requested) || *key == Slot::runs_key(&message.subject)
 }

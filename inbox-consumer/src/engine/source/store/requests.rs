@@ -4,110 +4,73 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::for_consumers::local_enqueues;
-use inbox_core::{PendingMessage, PendingState, Result, Take, Transactions, Update, for_consumers};
+use inbox_core::{PendingMessage, PendingState, Result, Take, Taken, Transactions, Update, for_consumers};
 use tokio::time::{Instant, sleep};
 
-use super::lanes::{self, LaneResult};
 use crate::engine::parts::{Parts, Shard};
+use crate::engine::planner::Request;
 use crate::engine::store::{MAX_UPDATES, with_store_timeout};
 
 /// Bounds of the backoff before reconnecting the notification listener.
 const MIN_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
-/// Due messages of one shard.
-#[derive(Default)]
-pub(crate) struct Dequeued {
-    pub(super) shard: usize,
-    pub(super) messages: Vec<PendingMessage>,
-    /// The shards whose dequeue failed. The caller is responsible for retrying them.
-    pub(super) failed: Vec<usize>,
-    /// Whether any of the shards that we asked has lanes other than the default one.
-    pub(super) has_named_lanes: bool,
-    /// Whether a shard returned nothing, but may have due messages in a lane that we did not ask for.
-    pub(super) needs_another: bool,
+pub(crate) enum Response {
+    Listed(Vec<String>),
+    Taken(Take, Taken),
 }
 
-/// Dequeues from each shard in turn, until one returns messages.
-pub(super) async fn take(parts: &Parts, shards: Vec<usize>, take: &Take) -> Result<Dequeued> {
-    let mut dequeued = Dequeued::default();
-    for shard in shards {
-        let Ok(LaneResult { taken, needs_another }) = request(parts, shard, take).await else {
-            dequeued.failed.push(shard);
-            continue;
-        };
-        dequeued.has_named_lanes |= taken.has_named_lanes;
-        dequeued.needs_another |= needs_another;
-        if !taken.messages.is_empty() {
-            (dequeued.shard, dequeued.messages) = (shard, hold_leases(parts, shard, taken.messages)?);
-            break;
-        }
-    }
-    Ok(dequeued)
-}
-
-/// Retries a dequeue on one shard until the shard responds.
-pub(super) async fn take_after_outage(parts: &Parts, shard: usize, take: Take) -> Result<Dequeued> {
-    let store = &parts.shards[shard];
-    // An operator may pause the group during the outage, so check before each retry.
-    let request = || async {
-        if store.pause.is_on() {
-            Ok(LaneResult::default())
-        } else {
-            request(parts, shard, &take).await
-        }
-    };
-    let messages = store.health.retry(request).await?.taken.messages;
-    Ok(Dequeued {
-        shard,
-        messages: hold_leases(parts, shard, messages)?,
-        ..Dequeued::default()
-    })
-}
-
-async fn request(parts: &Parts, shard_index: usize, take: &Take) -> Result<LaneResult> {
-    let shard = &parts.shards[shard_index];
-    let Some(store) = shard.inbox.store().pending() else {
-        return Ok(LaneResult::default());
-    };
-    let limit = shard.take_limit.limit(take.limit);
-    let request = async {
-        shard.leases.renew_if_expired().await?;
-        let mut take = take.clone();
-        take.limit = limit;
-        lanes::take(parts, shard_index, store, take).await
-    };
-    let started_at = Instant::now();
-    let result = with_store_timeout(&shard.inbox, request).await;
-    match &result {
-        Ok(LaneResult { taken, .. }) => {
-            shard
-                .take_limit
-                .record_success(taken.messages.len(), started_at.elapsed());
-            // The store returns messages with expired leases before any others.
-            if taken
-                .messages
-                .iter()
-                .all(|pending| pending.state == PendingState::Waiting)
-            {
-                shard.no_expired_lease.notify_waiters();
+pub(super) async fn send(shard: &Shard, request: &Request) -> Result<Response> {
+    let (store, group) = (shard.inbox.store().pending(), shard.inbox.group());
+    let response = async {
+        Ok(match (request, store) {
+            (Request::List { .. }, None) => Response::Listed(Vec::new()),
+            (Request::Take(take), None) => Response::Taken(take.clone(), Taken::default()),
+            (Request::List { before, limit }, Some(store)) => {
+                Response::Listed(store.lanes(group, before.as_deref(), *limit).await?)
             }
-        }
-        Err(_) => shard.take_limit.record_failure(limit, started_at.elapsed()),
+            (Request::Take(take), Some(store)) => {
+                shard.leases.renew_if_expired().await?;
+                let taken = store.take_batch(group, take).await?;
+                hold_leases(shard, &taken.messages);
+                Response::Taken(take.clone(), taken)
+            }
+        })
+    };
+    with_store_timeout(&shard.inbox, response).await
+}
+
+/// Repeats a failed request until the shard responds. A dequeue asks for a single message, because it may have failed
+/// for its size.
+pub(super) async fn send_until_recovered(shard: &Shard, mut request: Request) -> Result<Vec<PendingMessage>> {
+    if let Request::Take(take) = &mut request {
+        take.limit = 1;
     }
-    result
+    let attempt = || async {
+        // An operator may pause the group during the outage.
+        if shard.pause.is_on() {
+            return Ok(Vec::new());
+        }
+        Ok(match send(shard, &request).await? {
+            Response::Listed(_) => Vec::new(),
+            Response::Taken(_, taken) => taken.messages,
+        })
+    };
+    shard.health.retry(attempt).await
 }
 
 /// Starts renewing the leases of dequeued messages, and ends the search for those that this process enqueued.
-///
-/// Fails if a consumer has dequeued outbox messages, which only a relay may process. The error stops the consumer, and
-/// its shutdown releases the leases.
-fn hold_leases(parts: &Parts, shard: usize, messages: Vec<PendingMessage>) -> Result<Vec<PendingMessage>> {
-    let leases = messages.iter().map(|pending| pending.message.lease());
-    parts.shards[shard].leases.hold(leases);
-    local_enqueues::mark_found(&parts.shards[shard].inbox, &messages);
-    messages.iter().try_for_each(parts.check_taken)?;
-    Ok(messages)
+fn hold_leases(shard: &Shard, messages: &[PendingMessage]) {
+    // The store returns messages with expired leases before any others.
+    if messages.iter().all(|pending| pending.state == PendingState::Waiting) {
+        shard.no_expired_lease.notify_waiters();
+    }
+    if !messages.is_empty() {
+        shard
+            .leases
+            .hold(messages.iter().map(|pending| pending.message.lease()));
+        local_enqueues::mark_found(&shard.inbox, messages);
+    }
 }
 
 /// Returns when this process last enqueued a message, in any shard, that it has not dequeued since.

@@ -1,7 +1,7 @@
 //! [`Skips`]: leaves stored messages that this consumer cannot run to the other consumers of its group.
 //!
 //! To *skip* a message is to move it to a lane whose name has this consumer's signature. We take nothing from such a
-//! lane, apart from a [sample](crate::engine::parts::known_lanes). There are two reasons to skip:
+//! lane, apart from a sample each minute. There are two reasons to skip:
 //!
 //! - The message came from another broker source.
 //! - The message matches no route, as happens during a rolling deployment.
@@ -11,14 +11,13 @@
 use std::time::Duration;
 
 use inbox_core::for_consumers::queue::{Notes, Owner};
-use inbox_core::store::internal::cut_text;
+use inbox_core::store::internal::{LogThrottle, cut_text};
 use inbox_core::{AfterUpdate, Error, Message, Update, to_ticks};
 
 use crate::broker::publisher::looks_enqueued;
 use crate::engine::job::{Job, log};
 use crate::engine::options::unrouted::no_route_error;
 use crate::engine::options::{Options, Sources, Until, WaitMode};
-use crate::engine::outage::LogThrottle;
 use crate::engine::parts::Parts;
 
 /// The minimum interval between warnings about skipped messages.
@@ -29,8 +28,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 const FORGOTTEN_SKIPS_DELAY: Duration = Duration::from_secs(15);
 
 pub(super) enum Skip {
-    /// Return the message to the store with this update.
-    Move(Update),
+    /// Return the message to the store with this update. It is overdue if it has waited too long for another consumer.
+    Move { update: Update, is_overdue: bool },
     /// There is no other consumer to wait for, so the message fails with this error.
     Fail(Error),
 }
@@ -76,10 +75,11 @@ impl Skips {
         }
 
         let shard = &parts.shards[job.shard];
-        shard.lanes.lock().end_sample(&lane, is_overdue);
         parts.counts.skipped_stored(job);
         if let Some(source) = source.filter(|_| !is_backlog) {
             lane.owner = Owner::source(source);
+        } else if notes.tenant.is_some() && !is_backlog {
+            lane.owner = Owner::Tenants;
         }
         let mut update = shard.leases.release_of(job.message().lease());
         if !lane.skip(&parts.signature) {
@@ -95,7 +95,8 @@ impl Skips {
         };
         notes.unrouted = unknown_type.or_else(|| notes.unrouted.take().filter(lacks_route));
         notes.skipped_at = Some(skipped_at);
-        Some(Skip::Move(update.lane(lane.to_string()).notes(notes.to_json())))
+        let update = update.lane(lane.to_string()).notes(notes.to_json());
+        Some(Skip::Move { update, is_overdue })
     }
 }
 
@@ -125,7 +126,7 @@ fn warn_unknown_type(job: &Job, facts: &str) {
         message_type = facts,
         help = "This is expected during a deployment or after a rollback. Otherwise, deploy a handler for \
                 `message_type`, or discard the messages. Later messages with the same ordering key wait too. Logged at \
-                most once a minute. See docs/src/runbooks/no-consumer.md.",
+                most once a minute. See docs/src/runbooks/stuck-key.md.",
         "a stored message waits for an instance that has a handler for its type; it is delayed, not lost"
     );
 }
@@ -137,7 +138,7 @@ fn warn_other_source(job: &Job, source: &str) {
         source,
         help = "Check that a consumer of `source` runs in this group, and keeps up. If the source was renamed or \
                 removed, pass `source` to `Consumer::adopt_source`. Logged at most once a minute. See \
-                docs/src/runbooks/no-consumer.md.",
+                docs/src/runbooks/stuck-key.md.",
         "a stored message waits for a consumer of the topic, stream or queue that it came from; it is delayed, not lost"
     );
 }

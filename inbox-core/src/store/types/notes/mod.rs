@@ -52,6 +52,9 @@ pub struct Notes {
     /// What the message was before its latest discard. Only meaningful while the message is discarded.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub discarded: Option<BeforeDiscard>,
+    /// What a step has last reported.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub progress: Option<ProgressNote>,
     /// The first failure and the latest ones.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failures: Vec<FailedAttempt>,
@@ -101,6 +104,15 @@ pub enum StartMark {
     Alone,
     /// No attempts are left, and the failure handler has started.
     Final,
+}
+
+/// A step's [progress](crate::RunningStep::report_progress).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProgressNote {
+    /// The fencing token of the step's lease. A crash leaves the note behind, and the next run must not show it.
+    pub token: i64,
+    /// What the step has reported.
+    pub text: String,
 }
 
 /// An entry in the [history](PendingMessage::failures) of a message's attempts.
@@ -156,6 +168,7 @@ impl Notes {
         self.poison = error.kind() == ErrorKind::Poison;
         self.effects = error.may_have_effects();
         (self.mark, self.skipped_at, self.unrouted, self.discarded) = (None, None, None, None);
+        self.progress = None;
         error.stored_text()
     }
 
@@ -233,6 +246,13 @@ impl PendingMessage {
         (self.state == PendingState::Dead && last.attempt >= self.message.attempt).then_some(last.at)
     }
 
+    /// Returns what the step of a running message has last [reported](crate::RunningStep::report_progress), as of the
+    /// latest renewal of its lease. Returns `None` in any other state, and until this run's first report is stored.
+    pub fn progress(&self) -> Option<String> {
+        let note = self.read_notes().progress?;
+        (self.state == PendingState::Running && note.token == self.message.token).then_some(note.text)
+    }
+
     /// Returns the broker source that delivered the message, such as a Kafka topic. Only a consumer of that source runs
     /// the message. Returns `None` for a job, and for a message that any consumer of the group may run.
     pub fn source(&self) -> Option<String> {
@@ -254,7 +274,7 @@ mod tests {
 
     #[test]
     fn stored_format_is_read_and_written_whole() {
-        let json = r#"{"poison":true,"effects":true,"id":"likely_duplicate","mark":"final","source":"s","tenant":"t","skipped_at":7,"unrouted":"u","discarded":{"waiting":9},"failures":[{"attempt":1,"at":5,"error":"500"}]}"#;
+        let json = r#"{"poison":true,"effects":true,"id":"likely_duplicate","mark":"final","source":"s","tenant":"t","skipped_at":7,"unrouted":"u","discarded":{"waiting":9},"progress":{"token":3,"text":"p"},"failures":[{"attempt":1,"at":5,"error":"500"}]}"#;
         assert_eq!(dead("", json).read_notes().to_json(), json);
     }
 

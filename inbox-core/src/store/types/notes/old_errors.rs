@@ -1,7 +1,6 @@
 //! Migrates the facts that schemas 1 to 3 kept as sentences in the error text. **Never reword these sentences.**
 //!
-//! We migrate a message when we read it, instead of in `setup`. An instance of version 0.1 can still store messages
-//! after `setup`, and no store has to rewrite its rows.
+//! We migrate a message when we read it, instead of in `setup`, so that no store has to rewrite its rows.
 
 use super::{IdNote, Notes, StartMark};
 use crate::error::markers::{CHECK_EFFECTS, POISON};
