@@ -221,6 +221,8 @@ PARTS: dict[str, list[Row]] = {
     ],
     "system": [
         system(ALL, "system", SLOW_SYSTEMS, needs=SERVERS, is_slow=True),
+        # Its schedule runs 20 times a second. Beside other rows, that can take all the CPU time that the test gets.
+        system(CI, "system", "^time::burst_", load=HEAVY),
         system(CI, "system", needs=f"{SERVERS} mongodb promtool", is_slow=True),
         system(ALL, "producers", needs=f"{KAFKA} nats-server rabbitmq", threads=8, load=HEAVY),
         Tests(CI, "inbox-system-tests", "changing", needs="postgresql nats-server sqlite3", features=SERVICE),

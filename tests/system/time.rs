@@ -78,6 +78,11 @@ impl<S: Transactions + Pending + Upkeep> Group<S> {
         self.seen.lock().unwrap().clone()
     }
 
+    fn count(&self, subject: &str) -> usize {
+        let seen = self.seen.lock().unwrap();
+        seen.iter().filter(|message| message.subject == subject).count()
+    }
+
     async fn waiting(&self) -> usize {
         let waiting = self.inbox.list_pending(PendingState::Waiting, None, 999).await.unwrap();
         waiting.iter().filter(|pending| pending.is_throttled()).count()
@@ -161,10 +166,8 @@ async fn timers_keep_their_order_beside_a_schedule<S: Transactions + Pending + U
             .on("close", note)
             .schedule(schedule.clone(), note)
     };
-    let count = |subject: &str| group.seen().iter().filter(|message| message.subject == subject).count();
-    group
-        .run(routes, async || count("close") == KEYS && count("tick") >= 4)
-        .await;
+    let is_done = async || group.count("close") == KEYS && group.count("tick") >= 4;
+    group.run(routes, is_done).await;
     let mut warned = HashSet::new();
     for message in group.seen() {
         match &*message.subject {
@@ -191,13 +194,10 @@ async fn burst_of_timers_makes_no_run_vanish() {
 
     let schedule = Schedule::every("tick", PERIOD).unwrap().missed(Missed::Skip);
     let routes = |routes: Routes<_, Seen>| routes.on("remind", note).schedule(schedule.clone(), note);
-    let times = |subject: &str| -> Vec<SystemTime> {
-        let seen = group.seen().into_iter().filter(|message| message.subject == subject);
-        seen.map(|message| message.due_at().unwrap()).collect()
-    };
-    let is_done = async || times("remind").len() == TIMERS && times("tick").len() >= 20;
+    let is_done = async || group.count("remind") == TIMERS && group.count("tick") >= 20;
     group.run_so_many(1, routes, is_done).await;
-    let ticks = times("tick");
+    let ticks = group.seen().into_iter().filter(|message| message.subject == "tick");
+    let ticks: Vec<SystemTime> = ticks.map(|message| message.due_at().unwrap()).collect();
     assert!(ticks.windows(2).all(|pair| pair[1] == pair[0] + PERIOD), "{ticks:?}");
 }
 
