@@ -17,10 +17,12 @@ SERVERS = f"{STORES} pgbouncer nats-server rabbitmq"
 STORE_SOURCES = "inbox-postgres/src inbox-mysql/src inbox-sqlite/src inbox-redis/src inbox-mongodb/src"
 
 OTHER_DRIVERS = "sqlx_0_8|tokio_postgres|sea_orm|diesel|^cancel::|_drivers|strict::driver"
-# Each of these wraps sqlx or tokio-postgres, or shares its code with sqlx 0.9. CI runs the laws on those two.
-LAWS_OF_DERIVED_DRIVERS = "^conformance::(sqlx_0_8|sea_orm|diesel_async)::"
-# Stores keep checkpoints as opaque rows. So CI replays every release's on SQLite, and the first and last on the others.
-MIDDLE_CHECKPOINTS = "^released::of_(84f0403|83baed9|45e2041|6deadf7)::checkpoints$"
+# These laws send thousands of requests each.
+LONG_LAWS = "(backlogs|model|random_takes)$"
+# The first three wrap sqlx or tokio-postgres, or share their code with sqlx 0.9. All drivers send the same statements.
+SLOW_DRIVERS = f"^conformance::((sqlx_0_8|sea_orm|diesel_async)::|tokio_postgres::{LONG_LAWS})"
+# Stores keep checkpoints as opaque rows. So CI replays every release's on SQLite, and only the latest on the others.
+OLDER_CHECKPOINTS = "(^|::)of_(6abc485|84f0403|83baed9|45e2041|6deadf7)::checkpoints$"
 # Most of these compute for several seconds, because they simulate a long time.
 SLOW_CONSUMERS = (
     "^(chaos|schedules)::|^contention::held_row_|^full_disk::ten_minutes_|^kills::only_attempt_"
@@ -33,28 +35,32 @@ SLOW_CONSUMERS = (
     "|^failure_handlers::(crashes::crashes_are_bounded|order::keeps_the_order_in_batches|store_faults::survives_)"
     "|^fairness::(crashing_job_delays_|job_moves_)|^blocked_keys::payments_wait_|^late_ids::copies_are_found_behind_"
     "|^destinations::full_or_silent_|^failures::thousands_|^contention::rivals_"
+    "|^late_id_limits::(duplicate_is_found_before_|duplicates_that_an_operator_)|^lanes::(tenant_alone_|flood_moves_)"
+    "|^kills::(other_routes_|kill_dead_letters_no_leased_step_with_two_)"
 )
 # These start servers of their own, fill large tables, or wait for time limits.
 LONGER_POSTGRES = (
-    "^(backup|checkpoints|managed|pages|plans|pooler|purge|released|roles|silence|upkeep)::"
+    "^(checkpoints|managed|plans|pooler|purge|released|roles|silence|upkeep)::"
     "|^sql::(cancel|crashes_|dropped_|idle_limit)|^sql::enqueue::.*_too_large_|^claims::store_uses_"
 )
-SLOW_POSTGRES = f"^(privileges|sql::handover)::|^backup::free_key_|{MIDDLE_CHECKPOINTS}"
+SLOW_POSTGRES = f"^(backup|pages|privileges|sql::handover)::|{OLDER_CHECKPOINTS}"
 SLOW_SYSTEMS = (
     "^(on_each_broker|fairness|jetstream|leases|orders_api|shards|status|two_primaries)::"
-    "|^clocks::(?!purge_|.*_on_redis)|^billing::next_run_continues_|^jobs::no_flood_"
+    "|^clocks::(?!purge_|.*_on_redis)|^billing::(next_run_continues_|sample_creates_)|^jobs::no_flood_"
+    "|^time::each_store_|^failure_handlers::each_message_|^until_drained::on_mariadb"
 )
 SLOW_MYSQL = (
     "^(conformance::without_binary_log|sql::silence|sql::handover|backup|privileges|queues)::"
-    f"|^durability::record_of_a_duplicate_survives_|{MIDDLE_CHECKPOINTS}"
+    f"|^conformance::{LONG_LAWS}|^durability::record_of_a_duplicate_survives_|{OLDER_CHECKPOINTS}"
 )
 # These wait until idle connections and subscriptions end.
 SLOW_REDIS = "^growth::.*_close$|^listen::(subscriptions_end_|.*_unsubscribe$)"
 # Most of these start a cluster.
 SLOW_MONGODB = (
     "^(conformance::cluster|cluster|limits|majority|privileges|queues|unfinished)::|^conformance::.*::handover$"
+    f"|^conformance::.*::{LONG_LAWS}"
     "|^consumer::each_message_|^sending::handler_that_sends_|^sessions::claims_and_enqueues_"
-    f"|^contention::(eight_takers|take_on_a_slow_server)_|^unsafe_settings::claims_without_setup_|{MIDDLE_CHECKPOINTS}"
+    f"|^contention::(eight_takers|take_on_a_slow_server)_|^unsafe_settings::claims_without_setup_|{OLDER_CHECKPOINTS}"
 )
 SLOW_KAFKA = "^(group|guide|histories|java|logins|permissions|protocols|topics)::"
 SLOW_RABBITMQ = "^(connections|delivery_limit|permissions|tls)::|^publishing::memory_alarm_"
@@ -98,12 +104,14 @@ PARTS: dict[str, list[Row]] = {
     "key-value": [
         Tests(CI, "inbox-key-value", "lib"),
         Tests(CI, "custom-store", "store", "^command::", needs_everything=True),
+        Tests(ALL, "custom-store", "store", f"^on_redb::{LONG_LAWS}"),
         Tests(CI, "custom-store", "store"),
+        Tests(ALL, "inbox-key-value", "stored_data", OLDER_CHECKPOINTS),
         Tests(CI, "inbox-key-value", "stored_data"),
-        Tests(ALL, "inbox-key-value", "bounded", "^calls::statistics"),
+        Tests(ALL, "inbox-key-value", "bounded", "^calls::(start_|statistics)"),
         Tests(CI, "inbox-key-value", "bounded"),
-        Tests(CI, "custom-store", "sql_table", needs="postgresql"),
-        Tests(CI, "custom-store", "plain_sql", needs="postgresql"),
+        Tests(ALL, "custom-store", "sql_table", needs="postgresql"),
+        Tests(ALL, "custom-store", "plain_sql", needs="postgresql"),
     ],
     "etcd": [
         Command(ALL, "scripts/etcd-store --lint", needs="protoc", load=COMPUTES),
@@ -118,7 +126,7 @@ PARTS: dict[str, list[Row]] = {
         Tests(CI, "inbox-system-tests", "sqlite_sqlx", features=("sqlite-sqlx",)),
     ],
     "postgres-drivers": [
-        Tests(ALL, "inbox-postgres", "postgres", LAWS_OF_DERIVED_DRIVERS, needs=POSTGRES, needs_everything=True),
+        Tests(ALL, "inbox-postgres", "postgres", SLOW_DRIVERS, needs=POSTGRES, needs_everything=True),
         Tests(CI, "inbox-postgres", "postgres", OTHER_DRIVERS, needs=POSTGRES, needs_everything=True, is_slow=True),
         Tests(CI, "inbox-postgres", "lib", "diesel", needs="postgresql", needs_everything=True),
     ],
@@ -135,7 +143,7 @@ PARTS: dict[str, list[Row]] = {
     ],
     "redis": [
         Tests(ALL, "inbox-redis", "redis", SLOW_REDIS, needs="redis"),
-        Tests(ALL, "inbox-redis", "redis", MIDDLE_CHECKPOINTS, needs="redis", threads=4),
+        Tests(ALL, "inbox-redis", "redis", OLDER_CHECKPOINTS, needs="redis", threads=4),
         Tests(CI, "inbox-redis", "redis", "^released::", needs="redis", threads=5),
         Tests(CI, "inbox-redis", "redis", "^tls::", needs="redis openssl"),
         Tests(QUICK, "inbox-redis", "redis", needs="redis"),
@@ -173,7 +181,7 @@ PARTS: dict[str, list[Row]] = {
     ],
     "kafka": [
         Tests(CI, "inbox-kafka", "lib", needs="librdkafka"),
-        Tests(CI, "inbox-kafka", "kafka", needs="librdkafka"),
+        Tests(CI, "inbox-kafka", "kafka", needs="librdkafka", is_slow=True),
         Tests(ALL, "inbox-kafka", "real_kafka", SLOW_KAFKA, needs=KAFKA, threads=5, load=HEAVY),
         Tests(CI, "inbox-kafka", "real_kafka", needs=KAFKA, threads=5, load=HEAVY),
     ],
@@ -185,7 +193,7 @@ PARTS: dict[str, list[Row]] = {
     ],
     "nats": [
         Tests(ALL, "inbox-nats", "jetstream", "_of_the_minority$", needs="nats-server"),
-        Tests(CI, "inbox-nats", "jetstream", needs="nats-server"),
+        Tests(CI, "inbox-nats", "jetstream", needs="nats-server", is_slow=True),
     ],
     "sqs": [
         Tests(CI, "inbox-sqs", "lib"),
@@ -206,7 +214,7 @@ PARTS: dict[str, list[Row]] = {
         Tests(ALL, "inbox-cli", "cli", "^erasure::(?!on_sqlite)", needs=f"{STORES} mongodb", needs_everything=True),
         Tests(ALL, "inbox-cli", "cli", "^(tls|urls)::.*::mongodb", needs="mongodb openssl", needs_everything=True),
         Tests(ALL, "inbox-cli", "cli", "^tls::.*certificates::", needs=f"{STORES} openssl", needs_everything=True),
-        Tests(CI, "inbox-cli", "cli", needs=STORES, needs_everything=True),
+        Tests(CI, "inbox-cli", "cli", needs=STORES, needs_everything=True, is_slow=True),
     ],
     "tls": [
         Tests(ALL, "inbox-tls-tests", "tls", needs=f"{SERVERS} {KAFKA} mongodb", threads=1, load=HEAVY),
@@ -265,7 +273,7 @@ PARTS: dict[str, list[Row]] = {
         Command(EARLY, "scripts/check-release commits version packaging dependencies"),
     ],
     "lint": [
-        Command(CI, "python3 scripts/tiers/test_watch.py"),
+        Command(CI, "python3 scripts/tiers/test_watch.py", is_slow=True),
         Command(CI, "python3 scripts/tiers/test_prerequisites.py"),
         Command(CI, "python3 scripts/tiers/lint.py", needs_everything=True, load=COMPUTES),
     ],
