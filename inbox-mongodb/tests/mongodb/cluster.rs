@@ -5,7 +5,7 @@ use inbox_mongodb::mongodb::bson::{Bson, Uuid, doc};
 use inbox_mongodb::{MongoInbox, id_beside, stored_id};
 use inbox_test_servers::{MongoDbCluster, unique_name};
 
-use crate::place::{CLUSTER, HasRun, PATIENCE, Place, WAIT, assert_says, id, open, process};
+use crate::place::{CLUSTER, HasRun, Place, TIMEOUT, WAIT, assert_says, id, open, process};
 
 #[tokio::test]
 async fn wrong_shard_key_is_refused_before_and_after_setup() {
@@ -156,6 +156,6 @@ async fn counts_see_the_commits_of_another_router_and_need_no_majority() {
     cluster.shard(0).stop_replication();
     let only_on_the_primary = doc! { "insert": "effects", "documents": [{}], "writeConcern": { "w": 1 } };
     place.database.run_command(only_on_the_primary).await.unwrap();
-    let counts = tokio::time::timeout(PATIENCE, writer.count_pending()).await;
+    let counts = tokio::time::timeout(TIMEOUT, writer.count_pending()).await;
     assert_eq!(counts.unwrap().unwrap().waiting, 20);
 }

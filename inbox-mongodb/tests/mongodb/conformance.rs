@@ -8,7 +8,7 @@ use inbox_core::{ConsumerGroup, Error, ErrorKind, Key, MessageId, Result};
 use inbox_mongodb::mongodb::bson::{Bson, doc};
 use inbox_mongodb::{MongoInbox, MongoTx, mongodb};
 
-use crate::place::{PATIENCE, Place, open, write_effect};
+use crate::place::{Place, TIMEOUT, open, write_effect};
 
 mod replica_set {
     inbox_conformance::laws!(crate::place::Place::in_replica_set().await);
@@ -29,9 +29,7 @@ impl Fixture for Place {
     type Store = MongoInbox;
 
     async fn connect(&self) -> Result<MongoInbox> {
-        MongoInbox::builder(open(&self.url).await)
-            .longest_wait(PATIENCE)
-            .build()
+        MongoInbox::builder(open(&self.url).await).longest_wait(TIMEOUT).build()
     }
 
     fn server_address(&self) -> Option<SocketAddr> {
@@ -40,7 +38,7 @@ impl Fixture for Place {
 
     async fn connect_through(&self, proxy: SocketAddr) -> Result<MongoInbox> {
         let url = format!("mongodb://{proxy}/{}?directConnection=true", self.database.name());
-        MongoInbox::builder(open(&url).await).longest_wait(PATIENCE).build()
+        MongoInbox::builder(open(&url).await).longest_wait(TIMEOUT).build()
     }
 
     async fn connect_named(&self, name: &str) -> Option<Result<MongoInbox>> {

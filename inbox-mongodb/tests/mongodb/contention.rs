@@ -17,7 +17,7 @@ use inbox_test_servers::MongoDb;
 use inbox_test_support::OneMessage;
 use parking_lot::Mutex;
 
-use crate::place::{HOUR, PATIENCE, Place, fail, id};
+use crate::place::{HOUR, Place, TIMEOUT, fail, id};
 
 /// The names of the commands that have failed.
 #[derive(Clone, Default)]
@@ -87,7 +87,7 @@ async fn eight_takers_get_whole_batches_and_do_not_write_the_same_messages() {
                 batches.fetch_add(1, Ordering::SeqCst);
             }
         };
-        let ended = tokio::time::timeout(PATIENCE, join_all((0..8).map(relay))).await;
+        let ended = tokio::time::timeout(TIMEOUT, join_all((0..8).map(relay))).await;
         let (fewest, batches) = (MESSAGES / BATCH as usize, batches.into_inner());
         let conflicts = failures.count("update");
         assert!(
@@ -195,7 +195,7 @@ async fn take_on_a_slow_server_is_content_with_the_first_free_keys() {
 
     // The second take has to read past the keys of the first.
     for _ in 0..2 {
-        let delay = i64::try_from(PATIENCE.as_millis() / 5).unwrap();
+        let delay = i64::try_from(TIMEOUT.as_millis() / 5).unwrap();
         // This delays the look for a due message, and then one for candidates.
         fail(
             &place,

@@ -18,8 +18,8 @@ pub(crate) static CLUSTER: LazyLock<MongoDbCluster> = LazyLock::new(MongoDbClust
 
 pub(crate) const HOUR: Duration = Duration::from_secs(3_600);
 /// Longer than any step takes on a slow machine, and shorter than the lifetime of a transaction.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(45);
-pub(crate) const WAIT: Wait = Wait::seconds(PATIENCE.as_secs()).every_millis(20).strict();
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(45);
+pub(crate) const WAIT: Wait = Wait::seconds(TIMEOUT.as_secs()).every_millis(20).strict();
 
 pub(crate) struct Place {
     pub(crate) url: String,
@@ -72,7 +72,7 @@ impl Place {
 
     pub(crate) fn store(&self) -> MongoInbox {
         let builder = MongoInbox::builder(self.database.clone());
-        builder.longest_wait(PATIENCE).build().unwrap()
+        builder.longest_wait(TIMEOUT).build().unwrap()
     }
 
     pub(crate) async fn inbox(&self) -> Inbox<MongoInbox> {

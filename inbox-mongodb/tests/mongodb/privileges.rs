@@ -11,7 +11,7 @@ use inbox_test_support::OutageGauge;
 
 use crate::consumer::PAUSE;
 use crate::migration::load_released;
-use crate::place::{HOUR, HasRun, PATIENCE, Place, WAIT, assert_says, open, process, run_during, write_effect};
+use crate::place::{HOUR, HasRun, Place, TIMEOUT, WAIT, assert_says, open, process, run_during, write_effect};
 
 static SERVER: LazyLock<MongoDb> = LazyLock::new(MongoDb::with_users);
 
@@ -94,7 +94,7 @@ async fn consumer_stops_with_the_cause_or_waits_for_the_repair() {
         assert!(!health.is_healthy(), "{case}");
         assert_says(health, &[action, collection, "grant"]);
         publish("before");
-        let stopped = tokio::time::timeout(PATIENCE, Box::pin(consume(&broker, &inbox))).await;
+        let stopped = tokio::time::timeout(TIMEOUT, Box::pin(consume(&broker, &inbox))).await;
         let error = stopped.unwrap().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Denied, "{case}: {error:#}");
         assert_says(error, &[collection]);

@@ -15,7 +15,7 @@ use inbox_test_servers::MongoDb;
 use inbox_test_support::OneMessage;
 use parking_lot::Mutex;
 
-use crate::place::{HOUR, PATIENCE, Place, id};
+use crate::place::{HOUR, Place, TIMEOUT, id};
 
 struct Queues(Inbox<MongoInbox>);
 
@@ -220,7 +220,7 @@ async fn keys_have_one_holder_and_lose_no_message_while_all_calls_overlap() {
         }
     };
     let all = join(join_all([0, 1].map(send)), join_all([1, 2, 3].map(take)));
-    tokio::time::timeout(PATIENCE, all)
+    tokio::time::timeout(TIMEOUT, all)
         .await
         .expect("a message is never due");
 }

@@ -7,7 +7,7 @@ use inbox_core::{ErrorKind, Inbox, Upkeep};
 use inbox_mongodb::MongoInbox;
 use inbox_test_servers::{Gateway, Reaction, Traffic};
 
-use crate::place::{HOUR, PATIENCE, Place, SINGLE, assert_says, write_effect};
+use crate::place::{HOUR, Place, SINGLE, TIMEOUT, assert_says, write_effect};
 
 /// The offset of a request's command, after the header, the flags and the kind of its section.
 const COMMAND: usize = 21;
@@ -61,7 +61,7 @@ async fn setup_check_and_consumers_refuse_a_server_that_does_not_roll_back() {
     let broker = MemoryBroker::with_ack_deadline(HOUR);
     broker.publish("orders", "a", "");
     let consumer = Consumer::new(broker.clone(), inbox.clone()).run(async |tx, _| write_effect(tx, "a").await);
-    let stopped = tokio::time::timeout(PATIENCE, Box::pin(consumer)).await.unwrap();
+    let stopped = tokio::time::timeout(TIMEOUT, Box::pin(consumer)).await.unwrap();
     for error in [stopped.unwrap_err(), inbox.setup().await.unwrap_err()] {
         assert_eq!(error.kind(), ErrorKind::Schema);
         assert_says(error, &["does not roll back"]);
